@@ -168,3 +168,22 @@ async def test_a_relay_finishes_stopping_after_its_task_is_canceled(sqlite_engin
         await stopping
     go_on.set()
     await until(lambda: relay_threads() <= before)
+
+
+def test_a_relay_stops_if_its_block_ends_just_before_the_event_loop(sqlite_engine, make_relay):
+    """``asyncio.run()`` cancels every remaining task, including those that haven't begun."""
+    relay = make_relay(sqlite_engine, start=False)
+
+    async def serve(started) -> None:
+        async with relay:
+            started.set()
+            await asyncio.Future()
+
+    async def main() -> None:
+        started = asyncio.Event()
+        serving = asyncio.create_task(serve(started))
+        await started.wait()
+        serving.cancel()
+
+    asyncio.run(main())
+    assert relay.health().reasons == ("stopping or stopped",)

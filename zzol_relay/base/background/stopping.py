@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
@@ -23,10 +23,24 @@ def shield_from_cancel_scopes() -> AbstractContextManager[object]:
     return nullcontext() if cancel_scope is None else cancel_scope(shield=True)
 
 
-async def finish_stopping(stop: Coroutine[Any, Any, None]) -> None:
-    """Await ``stop``. If asyncio cancels the caller, raise at once and let ``stop`` finish in the background.
+async def finish_stopping(stop: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    """Run ``stop``. If asyncio cancels the caller, raise at once and let ``stop`` finish in the background.
 
     After a second Ctrl-C, ``asyncio.run()`` cancels all tasks, which ends ``stop`` too.
     """
+    has_begun = False
+
+    async def run() -> None:
+        nonlocal has_begun
+        has_begun = True
+        await stop()
+
     with shield_from_cancel_scopes():
-        await asyncio.shield(_stops.start(stop, name="zzol-relay-stop"))
+        task = _stops.start(run(), name="zzol-relay-stop")
+        try:
+            await asyncio.shield(task)
+        except asyncio.CancelledError:
+            if task.cancelled() and not has_begun:
+                # The loop is shutting down and has canceled all tasks. It still waits for the caller, so stop here.
+                await stop()
+            raise
