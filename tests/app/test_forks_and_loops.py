@@ -301,6 +301,21 @@ def test_starting_what_ran_at_the_fork_logs_an_error(kind, relay, caplog):
     assert "was running when the process forked" in asyncio.run(main())
 
 
+def test_a_daemon_keeps_reading_on_the_loop_that_it_inherited(relay):
+    def start_and_detach():
+        heard = []
+        loop = asyncio.SelectorEventLoop()
+        loop.run_until_complete(relay.subscribe("room", lambda stream, entries: heard.extend(entries)).start())
+
+        def resume():
+            relay.publish_sync("room:A", "t")
+            loop.run_until_complete(until(lambda: heard))
+
+        in_child(resume)
+
+    in_child(start_and_detach)
+
+
 def test_a_hub_waits_for_its_heartbeat_on_a_second_loop(relay):
     kept = relay.hub("room", tokens=None)
 

@@ -366,7 +366,11 @@ class RealTime(Part):
         self._streams = streams
         self._pauses = pauses
         self._current_database.current = database
-        self._forget_dead_readers()
+        if any(feed.has_resumable_subscription() for feed in self._feeds.values()):
+            # A daemon may resume its parent's event loop, so leave the parent's readers intact.
+            self._build_readers()
+        else:
+            self._forget_dead_readers()
         self._build_for_process()
         for lifecycle, pid in self._running_hubs.copy().items():
             if pid == os.getpid():

@@ -121,6 +121,10 @@ class Feed:
         if not self.shards:
             self._recent = RecentEvents()
 
+    def has_resumable_subscription(self) -> bool:
+        """Return whether a parent process left a subscription on an event loop that this process can still run."""
+        return any(each._origin is not None and each._origin.is_resumable for each in self.subscriptions)
+
     def forget_dead(self) -> bool:
         """Drop the shards and subscriptions of closed event loops and parent processes. Return True if there were any.
 

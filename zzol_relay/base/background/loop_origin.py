@@ -27,8 +27,13 @@ class LoopOrigin:
         return self._pid != os.getpid()
 
     @property
+    def is_resumable(self) -> bool:
+        """Whether a parent process forked between two runs of the loop, as a daemon does when it detaches."""
+        return self.is_inherited and not self.loop.is_running() and not self.loop.is_closed()
+
+    @property
     def is_gone(self) -> bool:
-        """Whether the loop will never run again in this process."""
+        """Whether the loop has closed or belongs to a parent process."""
         return self.is_inherited or self.loop.is_closed()
 
     @property
