@@ -27,6 +27,7 @@ from pydantic import (
     model_serializer,
     model_validator,
 )
+from sqlalchemy import create_engine
 from sqlalchemy.orm import (
     DeclarativeBase,
     Mapped,
@@ -495,3 +496,23 @@ def test_an_expired_column_of_a_dataclass_row_is_reported(caplog):
         session.expire(team, ["score"])
         assert sent(model, team) == {"id": 1}
     assert warnings_with("session.refresh()", caplog)
+
+
+def test_a_column_that_a_flushed_dataclass_row_never_set_is_not_reported(caplog):
+    class Base(MappedAsDataclass, DeclarativeBase):
+        pass
+
+    class Team(Base):
+        __tablename__ = "team"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        motto: Mapped[str | None] = mapped_column(init=False)
+
+    engine = create_engine("sqlite://")
+    Base.metadata.create_all(engine)
+    team = Team(id=1)
+    with Session(engine) as session:
+        session.add(team)
+        session.flush()
+        assert sent(create_model("Named", id=int, motto=(str | None, None)), team) == {"id": 1}
+    engine.dispose()
+    assert not warnings(caplog)

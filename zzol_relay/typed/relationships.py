@@ -119,8 +119,12 @@ def _columns_not_loaded(record: Record, row: Any) -> list[Key]:
     if is_model(row):
         return []
     attributes = vars(row)
-    columns = attributes["_sa_instance_state"].mapper.column_attrs
+    state = attributes["_sa_instance_state"]
+    columns = state.mapper.column_attrs
     names = {record.slots[key].name for key in record.allowed_keys - record.computed}
+    if state.has_identity:
+        # After a flush, a column that was never set is NULL unless the flush has expired it.
+        names &= state.expired_attributes
     return [(record.cls.__name__, name) for name in names if name not in attributes and name in columns]
 
 
