@@ -136,6 +136,9 @@ def test_only_a_few_jobs_and_commands_read_more_in_a_larger_database(
         sent = column(engine, "SELECT DISTINCT status FROM zzol_outbox_event WHERE channel = 'room:sent'")
         assert sent == ["PUBLISHED"]
         for command in COMMANDS:
+            if command.startswith("reshard"):
+                # It would wait for the next heartbeat of the relay, whose jobs don't run.
+                execute(engine, f"DELETE FROM {TABLES.instance.name}")
             filled = command.format(shards=2 if size == SMALL else 3, **ids)
             read[command] = rows_read_by_server(engine, functools.partial(run, filled))
         return read
@@ -146,6 +149,8 @@ def test_only_a_few_jobs_and_commands_read_more_in_a_larger_database(
     monkeypatch.setattr(Outbox, "flush", lambda self, deadline: None)
     # ``status`` and ``check`` count up to 100,000 rows. Both sizes must be above that limit.
     monkeypatch.setattr("zzol_relay.operations.sql.statistics.CAP", SMALL // 2)
+    # Likewise, ``reshard`` searches the newest 10,000 rows for other key prefixes.
+    monkeypatch.setattr("zzol_relay.reshard.sql._NEWEST_ROWS", SMALL // 2)
     run("migrate")
     streams = [Stream(name="room", groups=True), Stream(name="chat")]
     # The scheduler never sees the poller succeed, so the relay would give up the poller lease after ``claim_lease``.
