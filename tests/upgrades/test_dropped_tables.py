@@ -93,7 +93,7 @@ def test_old_entries_are_reported_migrated_and_handled_once(cli, engine, make_re
 def test_what_other_programs_have_left(cli, redis_client):
     redis_client.xadd(SECOND, {b"\xff": b"\xfe"})
     redis_client.xgroup_create(SECOND, "not ours", 0)
-    assert "the group 'not ours' is no consumer" in cli("migrate", "--old-entries").err
+    assert "skipped the consumer group 'not ours'" in cli("migrate", "--old-entries").err
     assert cli("dead-letters", "list", "--consumers", "--count").out == "8\n"
     assert old_shards(cli)[0]["found"].endswith("unread entries there: not ours")
 
