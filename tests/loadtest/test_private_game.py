@@ -186,7 +186,7 @@ def test_a_fault_that_starts_a_command_again_does_not_hide_that_it_had_ended():
     [
         (("--setup", "echo no such revision; exit 3", "--run", SERVER), "exit code 3. Its last output:\n  no such rev"),
         (("--setup", "true", "--run", SERVER), "--setup created none of your tables"),
-        (("--run", "echo no module game; exit 1 # {port}"), "last output:\n  no module game"),
+        (("--run", "echo no module game; exit 1 # {port}"), "log ends:\n  no module game"),
         (("--run", "echo $ZZOL_DATABASE_URL # {port}"), "  sqlite+pysqlite:///"),
         (("--run", f"{PYTHON} -m http.server -b 127.0.0.1 {{port}}", "--patience", "1"), "wrote no heartbeat"),
         (("--run", SERVER, "--fault", "mysql-restart@0"), "mysql-restart needs MariaDB or MySQL"),
