@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import signal
 import threading
 import time
 import weakref
@@ -44,6 +45,29 @@ def test_a_relay_that_was_never_started_leaves_no_threads(sqlite_engine):
         run_relay_once(relay, timeout=0.05)
     relay.stop()
     assert [each.name for each in set(threading.enumerate()) - before if each.name.startswith("zzol-relay")] == []
+
+
+def test_a_signal_handler_may_stop_a_relay_while_its_threads_start(sqlite_engine, make_relay, monkeypatch):
+    before = relay_threads()
+    relay = make_relay(sqlite_engine, [ORDERS], start=False)
+    start_thread = threading.Thread.start
+
+    def start_and_signal(thread):
+        start_thread(thread)
+        if thread.name == "zzol-relay-heartbeat":
+            signal.raise_signal(signal.SIGUSR1)
+
+    previous = signal.signal(signal.SIGUSR1, lambda *_: relay.stop())
+    try:
+        with monkeypatch.context() as patch:
+            patch.setattr(threading.Thread, "start", start_and_signal)
+            relay.start()
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+    assert relay.health().reasons == ("stopping or stopped",)
+    assert relay_threads() <= before
+    with relay:
+        assert "zzol-relay-heartbeat" in relay_threads()
 
 
 def test_a_failed_start_leaves_no_threads(make_relay):
