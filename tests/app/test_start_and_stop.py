@@ -70,6 +70,15 @@ def test_a_signal_handler_may_stop_a_relay_while_its_threads_start(sqlite_engine
         assert "zzol-relay-heartbeat" in relay_threads()
 
 
+def test_a_stopped_relay_warns_instead_of_publishing_or_cleaning_up(sqlite_engine, make_relay, caplog):
+    relay = make_relay(sqlite_engine, [ORDERS], start=False)
+    relay.stop()
+    assert [relay.run_once(), relay.run_once(), relay.cleanup()] == [0, 0, 0]
+    assert [record.call for record in caplog.records if "relay is stopped" in record.message] == ["run_once", "cleanup"]
+    other = make_relay(sqlite_engine, [ORDERS], start=False)
+    assert other.cleanup() == 0, "the stopped relay holds the cleanup lease"
+
+
 def test_a_failed_start_leaves_no_threads(make_relay):
     before = relay_threads()
     # Nothing listens there.

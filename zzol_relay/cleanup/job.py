@@ -96,6 +96,8 @@ class Cleanup(Part):
 
         If one table fails, the others are cleaned before the first error is raised, and the cleanup remains due.
         """
+        if self._stopping.is_set():
+            return 0
         if self._leases.take("cleanup", self._holder, _LEASE_SECONDS, not_within) is None:
             return None
         began = time.monotonic()
