@@ -1,5 +1,6 @@
 """Recovery, cleanup, heartbeats and status."""
 
+import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -78,6 +79,18 @@ def test_cleanup_deletes_old_entries_of_the_audit_log(engine, facts, make_worker
     assert [(fact.table, fact.count) for fact in facts.of(CleanedUp) if fact.table == "relay_audit"] == [
         ("relay_audit", 3), ("relay_audit", 3), ("relay_audit", 2)
     ]  # fmt: skip
+
+
+@pytest.mark.extended
+def test_infinite_retention_periods_keep_everything(producer, engine, make_worker, database):
+    names = ("retention", "inbox_retention", "checkpoint_retention", "audit_retention")
+    worker = make_worker(**dict.fromkeys(names, math.inf))
+    record(producer, engine, "A", 3)
+    assert worker.run_once() == 3
+    AuditStore(database).write(actor="ann", action="replay", affected=1, detail={})
+    execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 20 YEAR")
+    execute(engine, "UPDATE zzol_relay_audit SET at = at - INTERVAL 20 YEAR")
+    assert worker.cleanup() == 0
 
 
 @pytest.mark.extended

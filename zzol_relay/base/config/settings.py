@@ -52,6 +52,8 @@ The values are computed at run time, so that a literal in user code can never be
 """
 DEFAULT_STREAM_RETENTION = float(10 * 60)
 """The default and "not set" sentinel for a stream's ``retention``."""
+MAX_RETENTION_SECONDS = 1000 * 365 * 24 * 3600.0
+"""Stands in for an infinite retention period, which JSON and date arithmetic can't represent."""
 
 _SERVER_VARIABLES = frozenset({"host", "port", "probe_port", "origins", "presence"})
 """Variables used only by ``zzol-relay serve``. Other processes tolerate them, as they may share its environment."""
@@ -420,6 +422,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                 # Call read() only for its missing-unit warning. The constructor doesn't check a number's range.
                 with suppress(ConfigurationError):
                     read(name, value, kind)
+            if kind == TableRetention and getattr(self, name) == math.inf:
+                msgspec.structs.force_setattr(self, name, MAX_RETENTION_SECONDS)
         if self.dedup_window <= self.poller_delay + self.claim_lease:
             raise ConfigurationError(
                 f"dedup_window ({self.dedup_window:g} s) must be longer than poller_delay + claim_lease"

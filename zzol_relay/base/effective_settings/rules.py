@@ -31,7 +31,13 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from zzol_relay.base.config.settings import DEFAULT_STREAM_RETENTION, UNSET_DEFAULTS, Settings, Stream
+from zzol_relay.base.config.settings import (
+    DEFAULT_STREAM_RETENTION,
+    MAX_RETENTION_SECONDS,
+    UNSET_DEFAULTS,
+    Settings,
+    Stream,
+)
 
 Value = float | bool | str
 Values = Mapping[str, Value]
@@ -48,8 +54,6 @@ _MAX_GAP_SECONDS = 10.0
 
 This is enough for a supervisor to restart a process, but well below cron's one-minute interval.
 """
-_MAX_RETENTION_SECONDS = 1000 * 365 * 24 * 3600.0
-"""Stands in for an infinite retention period, which JSON can't represent."""
 
 
 class ProcessSettings(NamedTuple):
@@ -132,7 +136,7 @@ def _for_json(value: Value) -> Value:
     """
     if isinstance(value, bool | str):
         return value
-    return _MAX_RETENTION_SECONDS if value == math.inf else float(value)
+    return MAX_RETENTION_SECONDS if value == math.inf else float(value)
 
 
 def protection(key: str, value: object) -> float | None:
