@@ -11,6 +11,9 @@ from zzol_relay.base.log import get_logger
 
 _log = get_logger("zzol_relay")
 
+_MAX_WAIT_SECONDS = 20.0
+"""How long to wait for work on another thread's loop. That loop may have stopped, or be waiting for the caller."""
+
 
 class LoopOrigin:
     """The running event loop and the process, as they were when this object was created."""
@@ -42,8 +45,16 @@ class LoopOrigin:
         return self.loop is not asyncio.get_running_loop() and self.loop.is_running() and not self.is_inherited
 
     async def run(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Run ``work`` on the loop, and wait for it on the caller's loop."""
-        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work(), self.loop))
+        """Run ``work`` on the loop, and wait for it on the caller's loop. If the wait ends, the work stays queued."""
+        outcome = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work(), self.loop))
+        await asyncio.wait([outcome], timeout=_MAX_WAIT_SECONDS)
+        if outcome.done():
+            outcome.result()
+            return
+        _log.warning(
+            "a hub or projection has not stopped yet, because its event loop in another thread is blocked or busy;"
+            " stop it on that loop instead"
+        )
 
     def check_repeated_start(self, subject: str) -> None:
         """Log an attempt to start ``subject`` while it's marked as running on a loop other than the caller's.
