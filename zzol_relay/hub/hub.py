@@ -779,8 +779,8 @@ class Hub:
             until: The Unix time at which the subscription ends.
 
         Raises:
-            RefusedError: The hub does not serve the channel, a rule or a block denies the user access, or ``info`` or
-                ``data`` is too large.
+            RefusedError: The hub does not serve the channel, a rule denies the user access, the user is blocked in this
+                channel, or ``info`` or ``data`` is too large.
             ValueError: Neither a user nor a client was given, or an argument is invalid.
             BrokerError: Redis is unavailable.
         """
