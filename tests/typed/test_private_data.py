@@ -23,6 +23,7 @@ from pydantic.alias_generators import to_camel
 from typing_extensions import TypedDict
 
 from tests.support.hub import serving
+from tests.support.private_fields import row
 from tests.support.site import Site
 from zzol_relay import ConfigurationError
 from zzol_relay.hub import Backend, Forward, Rules
@@ -66,6 +67,52 @@ async def test_a_default_of_the_field_is_not_forwarded(plain):
         eve = await served.peer("A", user="eve")
         assert await eve.ask("publish", channel="room:A", data={"card": 7}) == {}
         await eve.has({"card": 7})
+
+
+class Table(ByItsName):
+    turn: int = 0
+
+
+class Shown(BaseModel):
+    cards: dict[str, list[int]]
+
+
+DEALT = {"ann": [1], "bob": [2]}
+OWN = {"ann": [1]}
+
+
+async def test_the_field_is_private_under_every_key_that_its_model_reads(plain):
+    plain.declare("room", dealt=Table, shown=Shown)
+    async with serving(plain, rules=RULES) as served:
+        ann = await served.peer("A", user="ann")
+        await plain.publish("room:A", "dealt", row(turn=1, cards=DEALT))
+        await plain.publish("room:A", "dealt", {"turn": 2, "cards": DEALT})
+        await plain.publish("room:A", "dealt", {"turn": 3, "cards": DEALT, "hands": DEALT})
+        await plain.publish("room:A", "dealt", Table(turn=4, cards=DEALT))
+        await plain.publish("room:A", "shown", row(cards=DEALT))
+        await ann.has(
+            {"turn": 1, "cards": OWN},
+            {"turn": 2, "cards": OWN},
+            {"turn": 3, "cards": {}, "hands": OWN},
+            {"turn": 4, "hands": OWN},
+            {"cards": DEALT},
+        )
+
+
+@pytest.mark.parametrize(
+    ("render", "expected"),
+    [
+        (lambda entry: {"was": entry.json()}, {"was": {"cards": {}}, "cards": OWN}),
+        (lambda entry: {"hands": entry.json()["cards"]}, {"hands": OWN}),
+    ],
+    ids=["wraps", "renames"],
+)
+async def test_render_gets_no_shares_under_another_key(plain, render, expected):
+    plain.declare("room", dealt=Table)
+    async with serving(plain, rules=RULES, render=render) as served:
+        ann = await served.peer("A", user="ann")
+        await plain.publish("room:A", "dealt", row(cards=DEALT))
+        await ann.has(expected)
 
 
 async def test_only_the_backend_may_set_the_field_of_a_model(plain):

@@ -40,7 +40,7 @@ from zzol_relay.subscriptions.redis.reader import LiveReaders
 from zzol_relay.subscriptions.shard import SubscriptionState
 from zzol_relay.subscriptions.subscription import Feed, Listener, Loss, Subscription
 from zzol_relay.typed.declarations import EventTypes
-from zzol_relay.typed.private_names import MissedFieldError, warning_may_clear
+from zzol_relay.typed.private_names import MissedFieldError, other_keys, warning_may_clear
 
 if TYPE_CHECKING:
     from zzol_relay.hub.forwarding import PublishJson
@@ -280,6 +280,11 @@ class RealTime(Part):
             # A hub may start before its relay, so the channel log may have to store the stream declarations itself.
             channel_log=ChannelLog(self._database, self._settings, self._declare if durable else lambda: None),
             durable_streams=durable,
+            other_private_keys={
+                (stream, name): other_keys(data_type, field)
+                for stream, field in private.items()
+                for name, data_type in self._event_types.events.get(stream, {}).items()
+            },
             visits=hubs.Visits(VisitStore(self._database, self._key_of)),
             lifecycle=_HubLifecycle(
                 per_user, self._on_hub_state_change, self._running_hubs, self.draining_hubs, self.hub_loops

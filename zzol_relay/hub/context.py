@@ -9,6 +9,7 @@ from typing import Protocol
 from zzol_relay.base.background.supervisor import Supervisor
 from zzol_relay.base.telemetry import Observer
 from zzol_relay.hub.forwarding import PublishJson
+from zzol_relay.hub.per_user import OtherKeys
 from zzol_relay.hub.presence.visits import Visits
 from zzol_relay.hub.rooms.shard import ReadStoredEpoch
 from zzol_relay.hub.sql.channel_log import ChannelLog
@@ -40,5 +41,6 @@ class HubContext:
     channel_log: ChannelLog
     durable_streams: Collection[str]
     """The hub's streams that this process declares as durable."""
+    other_private_keys: OtherKeys
     visits: Visits
     lifecycle: LifecycleListener

@@ -146,7 +146,7 @@ class Hub:
         self._observe = observe
         self._supervisor = context.supervisor
         self._backend = backend
-        renderer = Renderer(callbacks.render, observe, rules)
+        renderer = Renderer(callbacks.render, observe, rules, context.other_private_keys)
         self._per_user_validator = renderer.per_user_validator
         self._calls = BackendCalls(backend, rules, limits, observe, self._per_user_validator)
         self._authenticator = authenticator

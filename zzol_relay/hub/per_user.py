@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import functools
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -39,6 +39,9 @@ STRING_ADVICE = "Pass the model or the dict itself, and not its JSON as a string
 
 Shares = dict[str, bytes]
 """Maps each user ID to that user's share, encoded as a JSON key-value pair: ``{"ann": b'"ann":[7, 9]'}``."""
+
+OtherKeys = Mapping[tuple[str, str], Sequence[str]]
+"""The other keys that a declared model accepts for the private field, by stream and event type."""
 
 _END = b"}}"
 """The private field always comes last in a view, so a share can be inserted just before these closing braces."""
@@ -67,6 +70,22 @@ def split(data: bytes, field: str) -> Split:
         return Split(data, None)
     private = values.pop(field)
     return Split(_encode(values), _shares_in(private))
+
+
+def split_event(data: bytes, field: str, other_keys: Sequence[str]) -> tuple[str, Split]:
+    """Like ``split``, but also empty the field's ``other_keys``. Return the first key that held shares, too."""
+    public, shares = split(data, field)
+    key = field
+    for other in other_keys:
+        public, its_shares = for_spectators(public, other)
+        if shares is None and its_shares is not None:
+            key = other
+            shares = its_shares
+    return key, Split(public, shares)
+
+
+def has_field(data: bytes, field: str) -> bool:
+    return split(data, field).public is not data
 
 
 def for_spectators(data: bytes, field: str, taken_out: Shares | None = None) -> tuple[bytes, Shares | None]:

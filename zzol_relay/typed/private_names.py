@@ -12,6 +12,8 @@ from zzol_relay.base.config.parsing.field_names import Likeness, likeness
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.typed.core_schema import Field
 from zzol_relay.typed.data_type import DataType
+from zzol_relay.typed.objects import forms_of
+from zzol_relay.typed.shapes import Record
 from zzol_relay.typed.written_keys import WrittenKey, written_keys
 
 
@@ -49,6 +51,18 @@ def warning_may_clear(types: Mapping[str, DataType], private: str) -> bool:
     """Return whether no type declares the field at its top level. If so, the warning clears once data contains it."""
     keys = [written_keys(each.adapter.core_schema, private) for each in types.values()]
     return not any(key.path == (private,) for of_type in keys for key in of_type)
+
+
+def other_keys(data_type: DataType, private: str) -> list[str]:
+    """Return the other top-level keys that the type accepts for the private field, such as its Python name.
+
+    Rows and dicts keep their own keys, so an event may have the field under one of these. A key that the type writes
+    for another field is public.
+    """
+    records = [each for each in forms_of([data_type.shapes.root]) if isinstance(each, Record)]
+    slots = [(key, slot) for record in records for key, slot in record.slots.items() if key not in record.excluded]
+    written = {slot.written_as for _, slot in slots}
+    return sorted({key for key, slot in slots if slot.written_as == private} - written)
 
 
 def _suspects(keys: Sequence[WrittenKey], private: str) -> list[WrittenKey]:

@@ -168,7 +168,13 @@ class Renderer:
     it again.
     """
 
-    def __init__(self, render: Render | None, observe: Observer, rules: Rulebook | None = None) -> None:
+    def __init__(
+        self,
+        render: Render | None,
+        observe: Observer,
+        rules: Rulebook | None = None,
+        other_keys: per_user.OtherKeys | None = None,
+    ) -> None:
         if inspect.iscoroutinefunction(render):
             raise ConfigurationError("render must be a plain def, not async def: it returns the message at once")
         self._render = render
@@ -178,6 +184,7 @@ class Renderer:
         self._private_fields = {
             stream: each.per_user for stream, each in self._rules.by_stream.items() if each.per_user is not None
         }
+        self._other_keys = other_keys or {}
         self.per_user_validator = PerUserValidator(self._rules)
         self._reported: dict[tuple[str, str], None] = {}
 
@@ -194,14 +201,18 @@ class Renderer:
         try:
             if entry.data_bytes is not entry.data:
                 raise msgspec.DecodeError("a stream with per_user cannot carry binary data")
-            public, shares = per_user.split(entry.data, field)
+            other_keys = self._other_keys.get((stream, entry.type), ())
+            key, (public, shares) = per_user.split_event(entry.data, field, other_keys)
             publication = self._make(with_data(entry, public))
             if publication is not None and publication.data:
                 had_field = public is not entry.data
                 self.per_user_validator.sample_event(
                     stream, publication.tags["type"], publication.data, had_field=had_field
                 )
-                _split_private_data(publication, field, shares)
+                # The event keeps its own key, unless render has written the field under the rule's name.
+                if key != field and per_user.has_field(publication.data, field):
+                    key = field
+                _split_private_data(publication, key, shares)
         except ValueError as error:
             self._report(entry, error)
             return None
