@@ -4,7 +4,7 @@ from typing import Annotated, Any, Literal
 
 import pytest
 import sqlmodel
-from pydantic import BaseModel, BeforeValidator, Field, PlainSerializer, create_model, model_validator
+from pydantic import BaseModel, BeforeValidator, Field, PlainSerializer, computed_field, create_model, model_validator
 
 from tests.support.private_fields import SECRET, row, warnings_with
 from tests.support.typed_rows import Masked, Starred, Table, sent
@@ -116,3 +116,62 @@ def test_an_excluded_field_that_cannot_be_read_from_the_row_is_reported(name, co
     model = create_model("Shown", email=Masked, **{name: (Any, Field(None, exclude=True))})
     assert sent(model, ProfileOwnerRow(**columns)) == MASKED
     assert bool(warnings_with("unmasked", caplog)) == warns
+
+
+class WithoutMask(BaseModel):
+    email: str
+    is_hidden: bool = Field(False, exclude=True)
+
+
+class WithoutMaskInSqlModel(sqlmodel.SQLModel):
+    email: str
+    is_hidden: bool = sqlmodel.Field(False, exclude=True)
+
+
+class WithValidator(WithoutMask):
+    @model_validator(mode="after")
+    def _mask(self):
+        return self
+
+
+class WithComputedField(WithoutMask):
+    @computed_field
+    def hidden(self) -> bool:
+        return self.is_hidden
+
+
+class WithPostInit(WithoutMask):
+    def model_post_init(self, context):
+        pass
+
+
+class WithInit(WithoutMask):
+    def __init__(self, **fields):
+        super().__init__(**fields)
+
+
+class WithDump(WithoutMask):
+    def model_dump(self, **options):
+        return super().model_dump(**options)
+
+
+@pytest.mark.parametrize(
+    ("model", "warns"),
+    [
+        (WithoutMask, False),
+        (WithoutMaskInSqlModel, False),
+        (create_model("Listed", __base__=WithoutMask, tags=(list[str] | None, Field(default_factory=list))), False),
+        (WithValidator, True),
+        (WithComputedField, True),
+        (WithPostInit, True),
+        (WithInit, True),
+        (WithDump, True),
+        (create_model("Serialized", __base__=WithoutMask, email=Starred), True),
+        (create_model("Derived", __base__=WithoutMask, note=(str, Field(default_factory=lambda data: ""))), True),
+        (Annotated[WithoutMask, BeforeValidator(lambda data: data)], True),
+        (WithoutMask | WithoutMaskInSqlModel, True),
+    ],
+)
+def test_an_unread_field_is_reported_only_if_the_model_may_have_a_mask(model, warns, caplog):
+    sent(model, ProfileOwnerRow())
+    assert bool(warnings_with("not a loaded column", caplog)) == warns

@@ -19,6 +19,7 @@ Read in this order:
    ``serializer_input`` finds undeclared keys that a serializer may have written. If the data contains ``rows``, their
    ``relationships`` are added before pruning. After pruning, ``conversion`` builds the declared class from each row's
    attributes (``row_input``), and ``idempotence`` finds values that would change when a consumer validates them again.
+   ``masks`` tells whether a type may have a mask at all.
 4. ``handlers`` passes a model instance to handlers whose annotation asks for one.
 5. ``inputs`` validates client input, using ``input_outline``, ``input_schema``, ``input_unions`` and ``finite``.
 6. ``private_names`` checks a hub's ``per_user`` rule against the keys that the models write (``written_keys``).

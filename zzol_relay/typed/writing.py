@@ -19,6 +19,7 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.typed import row_warnings
 from zzol_relay.typed.conversion import Conversion
 from zzol_relay.typed.data_type import DataType
+from zzol_relay.typed.masks import may_mask
 from zzol_relay.typed.objects import UNKNOWN, is_plain, keys_of_objects, matches_in
 from zzol_relay.typed.pruning import Key, KeyDuplicator, Pruning, is_declared_dict
 from zzol_relay.typed.read_back import changes_in, changes_without_masks, is_same_model
@@ -80,6 +81,7 @@ class TypeWriter:
         self._name = (stream, name)
         self._data_type = data_type
         self._shapes = data_type.shapes
+        self._may_mask = may_mask(data_type)
         self._warned: dict[object, object] = {}
         self._large_events = itertools.count()
 
@@ -142,7 +144,8 @@ class TypeWriter:
         self._warn_of_fields(row_warnings.not_loaded, related.not_loaded)
         self._warn_of_fields(row_warnings.column_not_loaded, related.columns_not_loaded)
         self._warn_of_fields(row_warnings.without_class, related.without_class)
-        self._warn_of_fields(row_warnings.unread, related.unread)
+        if self._may_mask:
+            self._warn_of_fields(row_warnings.unread, related.unread)
         result, conversion = converted or self._convert(data, text, self._data_type.read(text))
         self._warn_of_fields(row_warnings.unmasked, conversion.unmasked)
         self._warn_of_fields(row_warnings.validated_twice, conversion.validated_twice)
