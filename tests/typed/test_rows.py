@@ -41,7 +41,7 @@ from sqlalchemy.orm import (
 from tests.support.outbox import column
 from tests.support.private_fields import SECRET, row, sender, warnings, warnings_with
 from tests.support.typed_rows import Masked, Starred, Table, sent
-from zzol_relay import Event
+from zzol_relay import Event, InvalidEventError
 from zzol_relay.base.events.data import encode_data
 from zzol_relay.typed.declarations import EventTypes
 
@@ -496,6 +496,15 @@ def test_an_expired_column_of_a_dataclass_row_is_reported(caplog):
         session.expire(team, ["score"])
         assert sent(model, team) == {"id": 1}
     assert warnings_with("session.refresh()", caplog)
+
+
+def test_dataclass_rows_that_refer_to_each_other_are_refused_with_advice():
+    team = row(id=1, players=[])
+    team.players.append(row(id=2, team=team))
+    model = create_model("Team", id=int, players=list[create_model("Player", id=int)])
+    with pytest.raises(InvalidEventError, match=r"has a cycle.*model_validate"):
+        sent(model, team)
+    assert sent(model, model.model_validate(team, from_attributes=True)) == {"id": 1, "players": [{"id": 2}]}
 
 
 def test_a_column_that_a_flushed_dataclass_row_never_set_is_not_reported(caplog):

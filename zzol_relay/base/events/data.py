@@ -44,6 +44,10 @@ _AS_STEPS = bytes.maketrans(b"[{]}", 2 * _DOWN + 2 * _UP)
 _NOT_STRUCTURE = bytes(each for each in range(256) if each not in b'[]{}"')
 _QUICK_ROUNDS = 4
 _NOT_FINITE = "NaN and infinities are not JSON"
+_CYCLE_ADVICE = (
+    "The data is nested too deeply or has a cycle. If dataclass rows refer to each other, as with back_populates, pass"
+    " a dict or Model.model_validate(row, from_attributes=True)"
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -219,6 +223,8 @@ def _encode_converted(data: object, error: BaseException) -> bytes:
             error = second
     if isinstance(error.__cause__, InvalidEventError):
         raise error.__cause__ from None
+    if "Recursion limit" in str(error) or isinstance(error, RecursionError):
+        raise InvalidEventError("data", f"not JSON: {error}. {_CYCLE_ADVICE}") from None
     raise InvalidEventError("data", f"not JSON: {error}") from None
 
 
