@@ -42,6 +42,12 @@ def test_an_old_spelling_names_the_new_one_at_the_line_of_its_user(use, advice):
     assert warned[0].filename == __file__
 
 
+def test_an_old_token_names_the_configured_issuer():
+    tokens = Tokens({"k": SECRET}, issuer="login")
+    token = tokens.issue("ann", "A")
+    assert tokens.check(token).room == TOKENS.check(token).room == "A"
+
+
 def test_an_old_token_has_the_old_claims_and_follows_the_clock():
     now = [1000.0]
     tokens = Tokens({"k": SECRET}, leeway=0, clock=lambda: now[0])

@@ -86,6 +86,9 @@ def issue(today: object, self: Tokens, subject: str, room: str, *, lifetime: flo
     for name, forms in self._keys.items():
         if isinstance(forms[0].key, bytes):
             claims = {"sub": subject, "room": room, "exp": self._now() + lifetime}
+            # Never add aud: a hub without an audience doesn't honor the room of a token that has one.
+            if self._issuer:
+                claims["iss"] = self._issuer
             return jwt.encode(claims, forms[0].key, "HS256", headers={"kid": name})
     raise ConfigurationError("public keys cannot sign tokens: add a secret, or sign them in your login service")
 
