@@ -52,7 +52,7 @@ export class Connection {
   }
 
   /** Connect again now, for example because `url` has changed. */
-  reconnect() { this.#end("connecting"); this.#reopen(); }
+  reconnect() { this.#end("connecting"); if (this.state === "connecting") this.#reopen(); }
   close() { this.#end("stopped"); }
 
   /** Try again later if the page's `url` function throws. */
@@ -90,7 +90,9 @@ export class Connection {
     const subscribed = current((reply) => {
       Object.assign(subscription, { active: true, tries: 0, position: { recover: true, offset: reply.offset ?? 0, epoch: reply.epoch } });
       guarded(() => subscription.onSubscribed?.({ recovered: Boolean(reply.recovered), data: reply.data }));
-      for (const publication of reply.publications ?? []) this.#deliver(subscription, publication);
+      for (const publication of reply.publications ?? []) {
+        if (subscription === this.#channels.get(channel)) this.#deliver(subscription, publication);
+      }
     });
     subscription.active = false;
     const send = current((token) => this.#send("subscribe", { channel, token, data, ...position }, subscribed, failed));
