@@ -52,3 +52,30 @@ def test_the_client_stays_closed_if_on_state_closes_it(closes, expected):
     seen.push(connection.state, sockets.length);
     """  # noqa: E501
     assert in_page(script) == expected
+
+
+GAME_REQUESTS = """
+const { Readable } = require("node:stream");
+async function statusOf(route, headers, body) {
+  const request = Object.assign(Readable.from([body]), { url: `/relay/${route}`, headers });
+  return handle(request).then(([status]) => status, () => 500);
+}
+const time = Math.floor(Date.now() / 1000), batch = '{"events":[]}';
+const key = Buffer.from(env.ZZOL_WEBHOOK_SECRET ?? "", "base64");
+const signature = `v1,${createHmac("sha256", key).update(`1.${time}.${batch}`).digest("base64")}`;
+Promise.all([
+  statusOf("connect", {}, "{}"),
+  statusOf("connect", { "x-zzol-secret": String(env.ZZOL_BACKEND_SECRET) }, "{}"),
+  statusOf("events", { "webhook-id": "1", "webhook-timestamp": time, "webhook-signature": signature }, batch),
+]).then((statuses) => console.log(JSON.stringify(statuses)));
+"""
+
+
+@pytest.mark.parametrize(
+    ("secret", "statuses"), [("abcd" * 8, [401, 200, 200]), ("", [401, 401, 401]), (None, [401, 401, 500])]
+)
+def test_the_node_game_trusts_nobody_without_its_secrets(secret, statuses):
+    env = {} if secret is None else {"ZZOL_BACKEND_SECRET": secret, "ZZOL_WEBHOOK_SECRET": secret}
+    game = (ROOT / "docs/examples/any-language/game/game.js").read_text().partition("const server =")[0]
+    game = game.replace('require("mysql2/promise")', "({ createPool: () => ({ on() {}, query() {} }) })")
+    assert result_of(f"process.env = {json.dumps(env)}; {game}{GAME_REQUESTS}", "commonjs") == statuses

@@ -97,18 +97,18 @@ async function events(batch) {
   for (const event of batch.events) await transaction((sql) => apply(sql, event));
 }
 
-const equal = (...two) => timingSafeEqual(...two.map((each) => createHash("sha256").update(String(each)).digest()));
+const equal = (...two) => two.every(Boolean) && timingSafeEqual(...two.map((each) => createHash("sha256").update(String(each)).digest()));
 function isSigned({ "webhook-id": id, "webhook-timestamp": time, "webhook-signature": signatures = "" }, body) {
   const key = Buffer.from(env.ZZOL_WEBHOOK_SECRET.replace("whsec_", ""), "base64");
   const ours = `v1,${createHmac("sha256", key).update(`${id}.${time}.${body}`).digest("base64")}`;
-  return Math.abs(Date.now() / 1000 - time) < 300 && signatures.split(" ").some((each) => equal(each, ours));
+  return key.length > 0 && Math.abs(Date.now() / 1000 - time) < 300 && signatures.split(" ").some((each) => equal(each, ours));
 }
 
 async function handle(request) {
   const route = [connect, subscribe, rpc, events].find(({ name }) => request.url === `/relay/${name}`);
   if (!route) return [200, readFileSync(`${__dirname}/index.html`)];
   const [headers, body] = [request.headers, await text(request)];
-  const trusted = route === events ? isSigned(headers, body) : equal(headers["x-zzol-secret"] ?? "", env.ZZOL_BACKEND_SECRET);
+  const trusted = route === events ? isSigned(headers, body) : equal(headers["x-zzol-secret"], env.ZZOL_BACKEND_SECRET);
   return trusted ? [200, JSON.stringify(await route(JSON.parse(body)))] : [401];
 }
 
