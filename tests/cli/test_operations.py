@@ -5,6 +5,7 @@ import shlex
 
 import pytest
 from sqlalchemy import create_engine, text
+from sqlalchemy.exc import OperationalError
 from sqlalchemy.pool import NullPool
 
 from tests.support.cli import run_cli
@@ -14,6 +15,7 @@ from zzol_relay import Relay
 from zzol_relay.cli import first_steps
 from zzol_relay.cli.first_steps import first_step
 from zzol_relay.operations.diagnosis import Finding
+from zzol_relay.operations.sql.statistics import StatisticsStore
 
 
 @pytest.fixture
@@ -140,3 +142,21 @@ def test_tables_are_drawn_on_a_terminal_only(command, cli_env):
 @pytest.mark.parametrize("kind", ["waiting", "interrupted"])
 def test_events_that_hold_up_a_consumer_lead_to_its_retries(kind):
     assert first_step(Finding(f"{kind}:mails", "warning", "", "")) == "zzol-relay retries list --consumer mails"
+
+
+@pytest.mark.parametrize(("fails", "code"), [(True, 3), (False, 0)], ids=["blocked", "slow"])
+def test_status_tells_a_database_that_times_out_from_a_slow_one(relay, cli_env, monkeypatch, fails, code):
+    overview = StatisticsStore.overview
+    calls = itertools.count()
+
+    def late_overview(store):
+        if next(calls) == 0:
+            # This is what the diagnosis sees when its own, shorter timeout expires.
+            raise TimeoutError
+        if fails:
+            raise OperationalError("SELECT", None, Exception("timed out"))
+        return overview(store)
+
+    monkeypatch.setattr(StatisticsStore, "overview", late_overview)
+    answer = run_cli("status", **cli_env)
+    assert (answer.code, "no answer within" in answer.out, ["pending", "3"] in answer.rows) == (code, True, True)

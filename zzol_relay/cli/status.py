@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Sequence
 from typing import Annotated
 
 import typer
 
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.migrate import current_revision, head_revision
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.base.early.lazy_adapters import load
-from zzol_relay.cli.context import Json, open_relay, options_of
+from zzol_relay.cli.context import Json, make_relay, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.first_steps import first_step
 from zzol_relay.cli.output import is_terminal, print_json, print_pairs, print_table
@@ -67,6 +69,23 @@ def status(
         raise typer.Exit(Exit.UNREACHABLE)
     if health and critical:
         raise typer.Exit(Exit.FAILED)
+    if any(finding.name == "database" for finding in findings):
+        sys.stdout.flush()
+        _require_database(options.settings)
+
+
+def _require_database(settings: Settings) -> None:
+    """Repeat the diagnosis's queries, and raise the database's error if one fails or exceeds ``database_timeout``.
+
+    The diagnosis allows only a few seconds for all its queries, which a healthy database with large tables can exceed.
+    """
+    from zzol_relay.operations.sampler import Sampler
+
+    relay = make_relay(settings)
+    try:
+        Sampler(process_of(relay).operator).read_database()
+    finally:
+        relay.stop()
 
 
 def _print_processes(instances: Sequence[Instance], settings: Settings) -> None:

@@ -83,7 +83,7 @@ class Sampler:
         self._keeps: Mapping[str, float] = {}
         self._stored: Values = {}
         self._failing_calls: FailingCalls | None = None
-        self._database = SingleFlight(self._read_database, "zzol-relay-dashboard-db")
+        self._database = SingleFlight(self.read_database, "zzol-relay-dashboard-db")
         self._redis = SingleFlight(self._read_redis, "zzol-relay-dashboard-redis")
 
     def sample(self) -> Sample:
@@ -174,7 +174,7 @@ class Sampler:
         except Exception as error:
             _log.warning("the dashboard could not read the last hour", extra={"error": format_error(error)})
 
-    def _read_database(self) -> tuple[Overview, list[Instance], float]:
+    def read_database(self) -> tuple[Overview, list[Instance], float]:
         """Return the overview, the processes, and the monotonic time at which their heartbeat ages were measured."""
         parts = self._operator.parts
         overview = parts.overview.overview()
