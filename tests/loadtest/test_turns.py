@@ -125,3 +125,50 @@ async def test_inputs_that_all_time_out_are_not_reported_as_unsent():
     assert result.untested == "the players sent nothing"
     result.add(0, (await play_one_turn(play)).meter)
     assert result.untested == "the game answered no inputs (1 timed out)"
+
+
+async def wait_in_step(player, name):
+    with player.step(name):
+        await asyncio.Future()
+
+
+def failed_steps(shared):
+    result = GameResult(plan_with(), "here")
+    result.add(0, shared.meter)
+    return {name: row.failed for name, row in result.steps.items() if row.failed}
+
+
+@pytest.mark.parametrize("in_task", [False, True])
+async def test_a_timeout_fails_the_steps_that_it_cancels_but_not_the_loser_of_a_race(in_task):
+    async def play(player):
+        loser = asyncio.create_task(wait_in_step(player, "loser"))
+        await asyncio.sleep(0)
+        loser.cancel()
+        await asyncio.wait([loser])
+        waiting = wait_in_step(player, "inner")
+        if in_task:
+            waiting = asyncio.create_task(waiting)
+            await asyncio.sleep(0)
+        async with asyncio.timeout(0):
+            with player.step("outer"):
+                await waiting
+
+    async def play_in_step(player):
+        with player.step("whole"):
+            await play(player)
+
+    shared = await play_one_turn(play_in_step)
+    assert failed_steps(shared) == {"play": 1, "whole": 1, "outer": 1, "inner": 1}
+    assert shared.meter.counts["errors"] == 1
+
+
+async def test_the_end_of_the_run_fails_no_step():
+    players = []
+
+    async def play(player):
+        players.append(player)
+        asyncio.current_task().cancel()
+        await wait_in_step(player, "last")
+
+    await asyncio.wait([asyncio.create_task(play_one_turn(play))])
+    assert failed_steps(players[0]._shared) == {}

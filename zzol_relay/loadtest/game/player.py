@@ -62,6 +62,8 @@ class Device:
     """Input errors already counted during this turn, so that one that also ends the turn isn't counted twice."""
     cancelled_inputs: int = 0
     """How many of this turn's inputs were canceled before their reply, for example by ``asyncio.timeout``."""
+    cancelled_steps: dict[BaseException, list[str]] = dataclasses.field(default_factory=dict)
+    """The ``Meter`` keys of the steps that each ``CancelledError`` interrupted during this turn."""
 
     async def close(self) -> None:
         if self.connection:
@@ -71,7 +73,11 @@ class Device:
 
 @contextlib.contextmanager
 def timed_step(shared: Shared, device: Device, row: str) -> Iterator[None]:
-    """Time a block under this row of the report, and count it as failed if it raises an exception."""
+    """Time a block under this row of the report, and count it as failed if it raises an exception.
+
+    A canceled block fails only if an enclosing step sees the cancellation become a ``TimeoutError``. Otherwise, the run
+    may have ended, or the script may have lost interest in the result.
+    """
     key = f"{STEP}{row}"
     # Count the step on entry, so that the report lists steps in the order they start.
     shared.meter.counts[key] += 1
@@ -80,13 +86,29 @@ def timed_step(shared: Shared, device: Device, row: str) -> Iterator[None]:
     began = time.monotonic()
     try:
         yield
-    except Exception:
-        shared.meter.counts[f"failed {key}"] += 1
+    except asyncio.CancelledError as cancellation:
+        device.cancelled_steps.setdefault(cancellation, []).append(key)
+        raise
+    except Exception as error:
+        for failed in (key, *_pop_timed_out_steps(device, error)):
+            shared.meter.counts[f"failed {failed}"] += 1
         raise
     seconds = time.monotonic() - began
     shared.meter.took[key].add(seconds)
     if row == "play" and device.has_waited:
         shared.meter.took[ACTIVE_TURN].add(seconds)
+
+
+def _pop_timed_out_steps(device: Device, error: BaseException) -> Iterator[str]:
+    """Yield and forget the keys of the steps whose cancellation ``asyncio.timeout`` turned into this error."""
+    if isinstance(error, BaseExceptionGroup):
+        for inner in error.exceptions:
+            yield from _pop_timed_out_steps(device, inner)
+    elif isinstance(error, TimeoutError):
+        cancellation = error.__context__
+        while isinstance(cancellation, asyncio.CancelledError):
+            yield from device.cancelled_steps.pop(cancellation, ())
+            cancellation = cancellation.__context__
 
 
 class Player:

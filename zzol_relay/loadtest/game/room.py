@@ -177,6 +177,7 @@ class Room:
         device.was_refused = False
         device.counted_errors.clear()
         device.cancelled_inputs = 0
+        device.cancelled_steps.clear()
         uncaught: list[BaseException] = []
         cause = None
         try:
