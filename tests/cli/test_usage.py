@@ -151,3 +151,19 @@ def test_shell_completion_knows_all_commands():
     assert run_cli("", **env, COMP_WORDS="zzol-relay dead-letters re").out.split() == ["replay"]
     script = run_cli_process("--show-completion", "bash", _TYPER_COMPLETE_TEST_DISABLE_SHELL_DETECTION="1")
     assert "_ZZOL_RELAY_COMPLETE=complete_bash" in script.out
+
+
+@pytest.mark.parametrize(
+    ("command", "option"),
+    [
+        ("dead-letters discard", "--error"),
+        ("dead-letters discard --consumers --pending", "--error"),
+        ("dead-letters replay", "--error"),
+        ("retries now", "--error"),
+        ("retries discard", "--error"),
+        ("retries discard", "--consumer"),
+    ],
+)
+def test_an_empty_filter_does_not_select_events_to_change(command, option, sqlite_engine, cli_env):
+    answer = run_cli(*command.split(), "--all", "--yes", option, "", **cli_env)
+    assert (answer.code, f"{option} is empty" in answer.err) == (2, True)

@@ -37,6 +37,7 @@ from zzol_relay.cli.filters import (
     OlderThan,
     Payload,
     WithError,
+    refuse_empty_error,
 )
 from zzol_relay.cli.output import (
     MAX_GROUPS,
@@ -198,6 +199,7 @@ def move(
     pending: Pending = False,
 ) -> None:
     """Replay or discard dead letters, selected by ID or by filter."""
+    refuse_empty_error(error)
     row_filter = DeadLetterFilter(
         channel=channel,
         type=type,

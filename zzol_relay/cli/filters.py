@@ -30,3 +30,9 @@ After = Annotated[int, typer.Option(min=0, metavar="NO", help="Continue after th
 Count = Annotated[bool, typer.Option("--count", help="Print only the number of matches.")]
 All = Annotated[bool, typer.Option("--all", help="Select all events that match the filters. Asks for confirmation.")]
 Payload = Annotated[bool, typer.Option("--payload", help="Print the event's data too.")]
+
+
+def refuse_empty_error(error: str | None) -> None:
+    """Refuse ``--error ""``, which matches every error and usually comes from an unset shell variable."""
+    if error == "":
+        raise typer.BadParameter("--error is empty, so it would match every error. Give some text, or leave it out")
