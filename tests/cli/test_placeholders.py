@@ -170,3 +170,13 @@ def test_serve_takes_such_a_password_but_no_such_key(path):
 def test_a_password_that_names_a_secret_or_has_another_form_is_refused(password):
     with pytest.raises(ConfigurationError, match="dashboard_password is a placeholder"):
         Access(password=password)
+
+
+@pytest.mark.parametrize("name", ["token_audience", "token_issuer"])
+def test_an_empty_variable_that_disables_a_token_check_is_logged(name, monkeypatch, caplog):
+    assert getattr(load_settings({name: "game"}, {}), name) == "game"
+    monkeypatch.setenv(f"ZZOL_{name.upper()}", "")
+    load_settings({}, {})
+    assert not caplog.records
+    assert getattr(load_settings({name: "game"}, {}), name) == ""
+    assert [record.setting for record in caplog.records] == [name]
