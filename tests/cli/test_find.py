@@ -119,3 +119,17 @@ def test_republish_says_what_to_do_about_events_that_it_has_not_sent(ids, cli_en
     redis_client.set(KEY, "not a stream")
     refused = run_cli(*command, **cli_env)
     assert (refused.code, "Redis rejected 2 events, so any reported data loss remains open" in refused.err) == (1, True)
+
+
+@pytest.mark.parametrize(
+    ("options", "code", "said"),
+    [
+        (["--since", "1h", "--stream", "room:ABCD"], 2, "is not a name"),
+        (["--since", "1h", "--stream", ""], 2, "is not a name"),
+        (["--since", "1h", "--until", "2h"], 2, "--since is later than --until"),
+        (["--since", "2100-01-01"], 0, "--since is in the future"),
+    ],
+)
+def test_republish_points_out_a_selection_that_cannot_match(options, code, said, sqlite_engine, cli_env):
+    answer = run_cli("republish", "--yes", *options, **cli_env)
+    assert (answer.code, said in answer.err) == (code, True)

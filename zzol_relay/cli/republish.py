@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from zzol_relay.app.internals import process_of
+from zzol_relay.base.events.event import validate_name
 from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.failures import Exit
@@ -48,6 +49,12 @@ def republish(
 
     The exit code is 1 if Redis rejects any events.
     """
+    if stream is not None:
+        validate_name("--stream", stream)
+    if until is not None and since > until:
+        raise typer.BadParameter("--since is later than --until, so no event can match")
+    if since > datetime.now(UTC):
+        _note("--since is in the future. A time without an offset is read as UTC")
     window: dict[str, Any] = {"stream": stream, "include_trimmed": include_trimmed}
     with open_relay(options_of(context)) as relay:
         if not yes:
