@@ -9,6 +9,7 @@ import threading
 import time
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -357,3 +358,24 @@ def test_setting_up_the_data_does_not_count_toward_the_start_timeout(monkeypatch
 
     with SlowToSetUp() as server:
         assert server.running
+
+
+def test_start_database_ignores_case_and_warns_of_an_unknown_name(monkeypatch, tmp_path, caplog):
+    monkeypatch.setattr("zzol_relay.embedded.mysql.DatabaseServer", Mock())
+    assert start_database("MySQL", tmp_path).kind == "mysql"
+    assert start_database("SQLite", tmp_path).kind == "sqlite"
+    assert not caplog.records
+    assert start_database("postgres", tmp_path).kind == "sqlite"
+    assert [record.preferred for record in caplog.records] == ["postgres"]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("config", [{"dbfilename": "own.rdb"}, {"requirepass": 'two "odd" w\\ords'}], ids=str)
+def test_redis_with_unusual_directives_survives_a_restart_but_not_a_kill(config):
+    with RedisServer(config=config) as server, connect(server) as client:
+        client.set("key", "value")
+        server.restart()
+        assert client.get("key") == "value"
+        server.kill()
+        server.start()
+        assert client.get("key") is None

@@ -23,9 +23,12 @@ from sqlalchemy.pool import NullPool
 from zzol_relay.base.config.parsing.values import as_strings
 from zzol_relay.base.database import sqlalchemy_versions
 from zzol_relay.base.errors import EmbeddedServiceError
+from zzol_relay.base.log import get_logger
 from zzol_relay.embedded.files import contents_of, delete, foreign_error, redis_file_names, text_of
 from zzol_relay.embedded.process import HOST, find_program, output_of, tail
 from zzol_relay.embedded.server import Server
+
+_log = get_logger("zzol_relay")
 
 Kind = Literal["mariadb", "mysql"]
 
@@ -340,9 +343,11 @@ def start_database(
 
     Passing ``preferred`` disables the fallback: if that database can't be started, ``EmbeddedServiceError`` is raised.
     """
-    kinds: tuple[Kind, ...] = ("mariadb", "mysql") if preferred is None else ()
-    if preferred in ("mariadb", "mysql"):
-        kinds = (preferred,)
+    servers: tuple[Kind, ...] = ("mariadb", "mysql")
+    name = str(preferred).lower()
+    kinds = [kind for kind in servers if preferred is None or kind == name]
+    if not kinds and name != "sqlite":
+        _log.warning("unknown database, so SQLite is used; pass mariadb, mysql or sqlite", extra={"preferred": name})
     reasons = []
     for kind in kinds:
         try:

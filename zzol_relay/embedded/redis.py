@@ -71,6 +71,7 @@ class RedisServer(Server):
         self._password = self._config.get("requirepass")
         self._persists = self._config.get("appendonly") == "yes" or bool(self._config.get("save", "").strip('"'))
         self._earlier_file_names: set[str] = set()
+        self._has_saved = False
 
     @property
     def url(self) -> str:
@@ -103,6 +104,9 @@ class RedisServer(Server):
             "shutdown-timeout": "0",
         }
         lines |= {name: value or '""' for name, value in self._config.items()}
+        if self._password and not self._password.startswith(('"', "'")):
+            escaped = self._password.replace("\\", "\\\\").replace('"', '\\"')
+            lines["requirepass"] = f'"{escaped}"'
         lines |= {"port": str(self.port), "dir": f'"{self._path_for_server(data)}"'}
         file.touch(mode=0o600)
         file.write_text("".join(f"{name} {value}\n" for name, value in lines.items()), encoding="utf-8")
@@ -126,6 +130,10 @@ class RedisServer(Server):
         if not self._persists:
             # Redis has loaded any dump that restart() saved. Delete it so that stale data can't return after a kill().
             (self.directory / "data" / "dump.rdb").unlink(missing_ok=True)
+        if self._has_saved and (name := self._config.get("dbfilename")):
+            # A dump with another name may be the user's, so delete it only if _save() wrote it.
+            (self.directory / "data" / name.strip("\"' ")).unlink(missing_ok=True)
+        self._has_saved = False
         return True
 
     def _save(self) -> None:
@@ -138,6 +146,7 @@ class RedisServer(Server):
             raise EmbeddedServiceError(f"Redis could not save its data: {error}") from error
         if reply.split(b"\r\n")[-2:-1] != [b"+OK"]:
             raise EmbeddedServiceError(f"Redis could not save its data: {reply.decode(errors='replace').strip()}")
+        self._has_saved = True
 
     def _delete_data(self) -> None:
         self._check_config_file()
