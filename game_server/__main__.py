@@ -8,8 +8,9 @@ import contextlib
 import logging
 import os
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
+from typing import Any
 
 import msgspec
 from sqlalchemy import Engine
@@ -111,6 +112,8 @@ def _rules(arguments: argparse.Namespace) -> Rules:
         rules = msgspec.json.decode(arguments.rules, type=Rules)
     except msgspec.DecodeError as error:
         raise SystemExit(f"--rules: {error}") from None
+    for key in _unknown_keys(msgspec.json.decode(arguments.rules)):
+        _log.warning("--rules has an unknown key, which is ignored: %s", key, extra={"key": key})
     if arguments.only == "results":
         # This process opens no rooms.
         return rules
@@ -120,6 +123,16 @@ def _rules(arguments: argparse.Namespace) -> Rules:
         except msgspec.ValidationError as error:
             raise SystemExit(f"--rules: games.{game}: {error}") from None
     return rules
+
+
+def _unknown_keys(rules: dict[str, Any]) -> Iterator[str]:
+    yield from (key for key in rules if key not in Rules.__struct_fields__)
+    for game, overrides in rules.get("games", {}).items():
+        if game in GAMES:
+            known = GAMES[game].settings.__struct_encode_fields__
+            yield from (f"games.{game}.{key}" for key in overrides if key not in known)
+        else:
+            yield f"games.{game}"
 
 
 def _settings(arguments: argparse.Namespace) -> Settings:

@@ -1,6 +1,7 @@
 """What the server and the demo check before they start."""
 
 import socket
+from unittest.mock import AsyncMock
 
 import pytest
 from rich.console import Console
@@ -30,3 +31,11 @@ def test_the_demo_takes_a_free_port_if_its_own_is_taken():
         assert visitors._usable_port("127.0.0.1", port, console) == 0
     assert f"port {port}" in console.export_text()
     assert visitors._usable_port("127.0.0.1", port, console) == port
+
+
+def test_misspelled_rules_are_logged(monkeypatch, caplog):
+    monkeypatch.setattr("game_server.workers.run_workers", AsyncMock(return_value=0))
+    rules = '{"roulete": 1, "grace": 1, "games": {"card": {}, "racing": {"lenght": 1}, "cards": {"rounds": 1}}}'
+    with pytest.raises(SystemExit, match="0"):
+        main(["--database-url", "mysql+pymysql://unused/game", "--workers", "2", "--rules", rules])
+    assert [record.key for record in caplog.records] == ["roulete", "games.card", "games.racing.lenght"]
