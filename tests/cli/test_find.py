@@ -126,7 +126,7 @@ def test_republish_says_what_to_do_about_events_that_it_has_not_sent(ids, cli_en
     [
         (["--since", "1h", "--stream", "room:ABCD"], 2, "is not a name"),
         (["--since", "1h", "--stream", ""], 2, "is not a name"),
-        (["--since", "1h", "--until", "2h"], 2, "--since is later than --until"),
+        (["--since", "1h", "--until", "2h"], 0, "--since is later than --until"),
         (["--since", "2100-01-01"], 0, "--since is in the future"),
     ],
 )

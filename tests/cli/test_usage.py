@@ -164,6 +164,7 @@ def test_shell_completion_knows_all_commands():
         ("retries discard", "--consumer"),
     ],
 )
-def test_an_empty_filter_does_not_select_events_to_change(command, option, sqlite_engine, cli_env):
+def test_commands_that_change_events_point_out_an_empty_filter(command, option, sqlite_engine, cli_env):
     answer = run_cli(*command.split(), "--all", "--yes", option, "", **cli_env)
-    assert (answer.code, f"{option} is empty" in answer.err) == (2, True)
+    assert f"{option} is empty" in answer.err
+    assert answer.code == run_cli(*command.split(), "--all", "--yes", **cli_env).code

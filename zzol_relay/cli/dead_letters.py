@@ -37,7 +37,7 @@ from zzol_relay.cli.filters import (
     OlderThan,
     Payload,
     WithError,
-    refuse_empty_error,
+    warn_if_error_is_empty,
 )
 from zzol_relay.cli.output import (
     MAX_GROUPS,
@@ -199,7 +199,7 @@ def move(
     pending: Pending = False,
 ) -> None:
     """Replay or discard dead letters, selected by ID or by filter."""
-    refuse_empty_error(error)
+    warn_if_error_is_empty(error)
     row_filter = DeadLetterFilter(
         channel=channel,
         type=type,

@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from zzol_relay.cli.output import print_note
 from zzol_relay.operations.formatting import parse_duration
 
 OfConsumer = Annotated[str | None, typer.Option("--consumer", metavar="NAME", help="Filter by consumer.")]
@@ -32,7 +33,7 @@ All = Annotated[bool, typer.Option("--all", help="Select all events that match t
 Payload = Annotated[bool, typer.Option("--payload", help="Print the event's data too.")]
 
 
-def refuse_empty_error(error: str | None) -> None:
-    """Refuse ``--error ""``, which matches every error and usually comes from an unset shell variable."""
+def warn_if_error_is_empty(error: str | None) -> None:
+    """Point out ``--error ""``, which often comes from an unset shell variable."""
     if error == "":
-        raise typer.BadParameter("--error is empty, so it would match every error. Give some text, or leave it out")
+        print_note("--error is empty, so it matches every error")

@@ -52,7 +52,7 @@ def republish(
     if stream is not None:
         validate_name("--stream", stream)
     if until is not None and since > until:
-        raise typer.BadParameter("--since is later than --until, so no event can match")
+        _note("--since is later than --until, so no event can match")
     if since > datetime.now(UTC):
         _note("--since is in the future. A time without an offset is read as UTC")
     window: dict[str, Any] = {"stream": stream, "include_trimmed": include_trimmed}
