@@ -9,6 +9,7 @@ import typer
 
 from zzol_relay.cli.context import open_relay, options_of
 from zzol_relay.cli.pause import Actor
+from zzol_relay.cli.worker_settings import with_worker_settings
 
 
 def reshard(
@@ -24,7 +25,9 @@ def reshard(
     events are rejected. Redis needs enough memory for a second copy of the stream. If the command is interrupted, run
     it again.
     """
-    with open_relay(options_of(context)) as relay:
+    # Resharding runs the loss check, which repairs losses in every stream.
+    options = with_worker_settings(options_of(context), "restore", "restore_bytes")
+    with open_relay(options) as relay:
         changed = relay.reshard(
             stream, shards, timeout=timeout, actor=by, progress=functools.partial(print, flush=True)
         )

@@ -24,6 +24,7 @@ from zzol_relay.base.signals import StopReasons, end_on_next_signal, wait_for_du
 from zzol_relay.cli.application import RelayOnLoop, import_relay
 from zzol_relay.cli.context import Options, make_relay, open_relay, options_of
 from zzol_relay.cli.failures import Exit, explain
+from zzol_relay.cli.worker_settings import with_worker_settings
 
 _log = get_logger("zzol_relay.cli")
 
@@ -108,7 +109,8 @@ def worker(
 
 def recover(context: typer.Context) -> None:
     """Release events whose worker has died. Workers do this automatically every 10 seconds."""
-    with open_relay(options_of(context)) as relay:
+    options = with_worker_settings(options_of(context), "max_attempts")
+    with open_relay(options) as relay:
         print(f"recovered {relay.recover()}")
 
 
