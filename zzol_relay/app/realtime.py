@@ -371,6 +371,9 @@ class RealTime(Part):
         self._streams = streams
         self._pauses = pauses
         self._current_database.current = database
+        # Reset these in place, because hubs that were created before the fork refer to them.
+        for durations in self.callback_durations.values():
+            durations.reset()
         if any(feed.has_resumable_subscription() for feed in self._feeds.values()):
             # A daemon may resume its parent's event loop, so leave the parent's readers intact.
             self._build_readers()

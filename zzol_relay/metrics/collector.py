@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import math
 import os
-import threading
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC
 from typing import TYPE_CHECKING, Any
 
 from zzol_relay.app import Relay
+from zzol_relay.app.forks import register_for_fork_reset
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 from zzol_relay.base.early.lazy_adapters import load
 from zzol_relay.base.early.old_settings import OLD_METRICS
@@ -54,11 +54,11 @@ class Metrics:
             raise ConfigurationError(
                 "metrics need prometheus-client: run pip install '.[metrics]' in a clone of zzol-relay"
             ) from None
-        self._lock = threading.Lock()
         self._samples = Samples()
         self._families: Callable[[Values, _Histograms], Iterator[Any]] = families_of
         if OLD_METRICS in os.environ:  # compat
             load("metrics.switch")(self, os.environ[OLD_METRICS])
+        register_for_fork_reset(self._samples)
         self._relay: Relay | None = None
         self.registry = registry if registry is not None else REGISTRY
         try:
@@ -85,7 +85,7 @@ class Metrics:
         self.registry.unregister(self)
 
     def __call__(self, event: TelemetryEvent) -> None:
-        with self._lock:
+        with self._samples.lock:
             self._samples.count(event)
 
     def describe(self) -> Iterator[Any]:
@@ -95,7 +95,7 @@ class Metrics:
     def collect(self) -> Iterator[Any]:
         """Yield the metrics for one scrape, waiting at most two seconds for the database."""
         read = self._read(self._relay) if self._relay is not None else {}
-        with self._lock:
+        with self._samples.lock:
             values = {**self._samples.values, **read}
             measured = self._samples.histograms | durations_of(self._relay)
             histograms = {key: (each.buckets(), each.sum) for key, each in measured.items()}
@@ -130,7 +130,7 @@ class Metrics:
             backlog = relay.gauges()
         except Exception as error:
             _log.warning("could not read the backlog", extra={"error": type(error).__name__})
-            with self._lock:
+            with self._samples.lock:
                 self._samples.add("zzol_gauges_failures", 1)
             return {}
         if backlog is None:

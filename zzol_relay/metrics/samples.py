@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 
 from zzol_relay.base import telemetry
@@ -12,6 +13,7 @@ Labels = tuple[str, ...]
 
 _PATHS = ("after_commit", "poller")
 _OUTCOMES = ("applied", "duplicates", "stale", "rejected", "unknown", "lost", "declined")
+_CLIENT_GAUGES = ("zzol_hub_connections", "zzol_hub_subscriptions")
 _ONE, _NOW = "", "now"
 
 METRICS_BY_EVENT: dict[type, dict[str, str]] = {
@@ -89,9 +91,23 @@ _HOT_PATH_EVENTS = {
 
 
 class Samples:
-    """Holds the current counter, gauge and histogram values, keyed by metric name and labels."""
+    """Holds the current counter, gauge and histogram values, keyed by metric name and labels.
+
+    Callers must hold ``lock``.
+    """
 
     def __init__(self) -> None:
+        self._reset()
+
+    def after_fork(self) -> None:
+        """Drop the parent's values and its lock, which one of its threads may have held."""
+        # A daemon may resume its parent's event loop, and would then subtract the parent's clients as they leave.
+        clients = {key: value for key, value in self.values.items() if key[0] in _CLIENT_GAUGES}
+        self._reset()
+        self.values.update(clients)
+
+    def _reset(self) -> None:
+        self.lock = threading.Lock()
         # Initialize counters to 0 where the label values are known, or rate() would miss the first increment.
         labels: dict[Labels, list[Labels]] = {(): [()], ("path",): [(path,) for path in _PATHS]}
         by_name = {metric.name: metric for metric in METRICS}

@@ -12,6 +12,10 @@ class Histogram:
     """A thread-safe histogram of durations in seconds, with the ``AGE_BOUNDS`` buckets plus an overflow bucket."""
 
     def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        """Empty the histogram and replace its lock, which a forked child may have inherited in the locked state."""
         self._lock = threading.Lock()
         self._counts = [0] * (len(AGE_BOUNDS) + 1)
         self.sum = 0.0
