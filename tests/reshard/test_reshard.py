@@ -415,3 +415,26 @@ async def test_the_keys_to_delete_for_an_unused_projection_are_only_its_own(make
         await asyncio.to_thread(relay.reshard, "room", 4, timeout=0.01)
     pattern = re.search(r"delete its keys \((.*?)\)", str(raised.value))[1]
     assert set(redis_client.keys(pattern)) == own
+
+
+def test_a_consumer_whose_commits_were_lost_must_rewind_first(make, engine, redis_client):
+    """Redis shows the events as acknowledged, and the new shards would keep no trace of the lost commits."""
+    relay = make()
+    handled = []
+
+    def consume(count):
+        consumer = make()
+        consumer.consumer("billing", stream="room")(lambda session, event: handled.append(event.sequence))
+        with consumer:
+            wait_until(lambda: len(handled) == count and not redis_client.xpending(KEY, "billing")["pending"])
+
+    record(relay, engine)
+    relay.run_once()
+    consume(1)
+    # Restore a backup from before the consumer's first start.
+    execute(engine, "DELETE FROM zzol_inbox_checkpoint")
+    execute(engine, "DELETE FROM zzol_inbox_event")
+    with pytest.raises(ReshardError, match=r"lost commits of the consumer billing.*were not changed"):
+        relay.reshard("room", 2, timeout=0.01)
+    consume(2)
+    assert relay.reshard("room", 2)

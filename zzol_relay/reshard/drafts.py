@@ -32,6 +32,9 @@ POLL_INTERVAL_SECONDS = 0.1
 _MAX_UNSENT_ROWS = 200_000
 _ROWS_PER_BATCH = 500
 
+HasLostOffset = Callable[[str, str, str], bool]
+"""Given a shard key, a consumer and its stored commit watermark, returns whether the database has lost its offset."""
+
 
 class _NotYetError(ReshardError):
     """A precondition isn't met yet. The message says what resharding is waiting for."""
@@ -95,11 +98,13 @@ class Drafts:
         servers: Servers,
         settings: Settings,
         check_for_losses: Callable[[], None],
+        has_lost_offset: HasLostOffset,
     ) -> None:
         self.begun = False
         self._change = change
         self._settings = settings
         self._check_for_losses = check_for_losses
+        self._has_lost_offset = has_lost_offset
         self._store = ReshardStore(database)
         self._pauses = PauseStore(database)
         self._checks = VerificationStore(database)
@@ -196,6 +201,14 @@ class Drafts:
                     f"the consumer group {name} has not handled all events; it may be slow, stopped, paused or blocked"
                     " by an event that fails"
                 )
+        # After a database restore, Redis still has the acknowledgments for work that the database has lost.
+        for key, view in old.items():
+            for name, watermark in self._redis.watermarks(key, view.groups).items():
+                if self._has_lost_offset(key, name, watermark):
+                    raise _NotYetError(
+                        f"the database has lost commits of the consumer {name}; start the consumer, so that it handles"
+                        " those events again"
+                    )
 
     def _check_projections(self, old: Mapping[str, ShardView]) -> None:
         for name in self._projection_names(self._change.old):

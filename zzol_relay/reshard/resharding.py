@@ -27,7 +27,7 @@ from zzol_relay.base.redis.formats import UnknownFormatError
 from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.recovery.moves.current_redis import why_not_current
 from zzol_relay.recovery.partners import has_sent_lately, running_partners, shards_by_deployment
-from zzol_relay.reshard.drafts import POLL_INTERVAL_SECONDS, Change, Drafts, StartAgainError, change_id
+from zzol_relay.reshard.drafts import POLL_INTERVAL_SECONDS, Change, Drafts, HasLostOffset, StartAgainError, change_id
 from zzol_relay.reshard.key_prefix import require_key_prefix
 from zzol_relay.reshard.moved_rows import update_moved_rows
 from zzol_relay.reshard.redis.shards import ReshardPlan, ShardMover, States
@@ -44,6 +44,7 @@ class Resharding:
     servers: Servers
     settings: Settings
     check_for_losses: Callable[[], None]
+    has_lost_offset: HasLostOffset
     stream: str
     shards: int
     timeout: float
@@ -131,6 +132,7 @@ class Resharding:
                 servers=self.servers,
                 settings=self.settings,
                 check_for_losses=self._check_for_losses,
+                has_lost_offset=self.has_lost_offset,
             )
             try:
                 try:

@@ -118,6 +118,10 @@ class ShardKeys:
         """Return the key that stores a channel's last sequence number."""
         return f"{self.stream}:last:" + channel
 
+    def watermark(self, group: str) -> str:
+        """Return the key of a consumer group's commit watermark, which is stored under the name "proof"."""
+        return f"{self.stream}:group:{group}:proof"
+
     def skipped(self, group: str) -> str:
         """Return the key of the hash that tracks events a consumer skipped because their version is too new.
 

@@ -23,6 +23,7 @@ import msgspec
 
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.log import get_logger
 from zzol_relay.consumers.consumer import Consumer
@@ -71,6 +72,23 @@ class CommitWatermark(msgspec.Struct, frozen=True):
     def is_outdated_by(self, saved: SavedBookmark) -> bool:
         """Return whether another process has saved a newer offset. If so, cleanup may have deleted our inbox rows."""
         return saved.saved_at is not None and (self.saved_at is None or saved.saved_at > self.saved_at)
+
+
+def has_lost_offset(database: Database, key: str, consumer: str, stored_watermark: str) -> bool:
+    """Return whether the database has lost the offset that a consumer last saved, so the consumer has yet to rewind.
+
+    A watermark from another deployment proves nothing, because that consumer saves its offsets elsewhere.
+    """
+    watermark = _decode(stored_watermark)
+    saved = BookmarkStore(database, consumer).read(key, ())
+    return watermark.deployment == saved.deployment and not watermark.holds(saved.saved_at, watermark.events)
+
+
+def _decode(stored_watermark: str | bytes | None) -> CommitWatermark:
+    try:
+        return msgspec.json.decode(stored_watermark or b"{}", type=CommitWatermark, dec_hook=decode_datetime)
+    except msgspec.DecodeError:
+        return CommitWatermark()
 
 
 class Bookmark:
@@ -173,12 +191,7 @@ class Bookmark:
             self.is_suspect = self.is_suspect or not holds
 
     async def _watermark_in_redis(self) -> CommitWatermark:
-        try:
-            return msgspec.json.decode(
-                await self._group.watermark() or b"{}", type=CommitWatermark, dec_hook=decode_datetime
-            )
-        except msgspec.DecodeError:
-            return CommitWatermark()
+        return _decode(await self._group.watermark())
 
     async def _rewind(self, saved: SavedBookmark, failed: CommitWatermark) -> None:
         start = saved.position

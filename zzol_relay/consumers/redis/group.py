@@ -429,8 +429,7 @@ class Group:
 
     @property
     def _watermark_key(self) -> str:
-        # The commit watermark is stored under the name "proof".
-        return f"{self.key}:group:{self.name}:proof"
+        return ShardKeys(self.key).watermark(self.name)
 
     def _replay_key(self, replay: str) -> str:
         return f"{self.key}:group:{self.name}:replay:{replay}"

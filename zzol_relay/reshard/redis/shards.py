@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 import re
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -150,6 +150,13 @@ class ShardMover(Fences):
             return None
         lost_at_ms = entry_order(lost_to)[0]
         return (self.now(key) - lost_at_ms) / 1000
+
+    def watermarks(self, key: str, groups: Collection[str]) -> dict[str, str]:
+        """Return the encoded commit watermark of each of these consumer groups that has one."""
+        if not groups:
+            return {}
+        stored = self.ask(key, *(("GET", ShardKeys(key).watermark(group)) for group in groups))
+        return {group: watermark for group, watermark in zip(groups, stored, strict=True) if watermark}
 
     def entries_of(self, key: str, events: Sequence[tuple[str, int]]) -> list[str | None]:
         """Return the entry ID in the deduplication key of each (event ID, replay count) pair, or None if missing."""
