@@ -57,7 +57,8 @@ MAIN_PATH_TESTS := $(patsubst %,tests/%.py, \
 	outbox/test_async_commits outbox/test_holders_on_a_loop outbox/test_poller outbox/test_recording \
 	outbox/test_routed_sessions)
 NEWEST_TESTS := $(MAIN_PATH_TESTS) $(patsubst %,tests/%.py, \
-	base/database/test_urls cleanup/test_cleanup hub/test_websockets_library outbox/test_record_at_commit)
+	base/database/test_urls cleanup/test_cleanup compat/test_hub_names hub/test_claims_and_keys hub/test_jwks \
+	hub/test_tokens hub/test_websockets_library outbox/test_record_at_commit)
 # Claims, consumers, replays, cleanup and query plans depend most on the server's locks and its optimizer.
 MYSQL8_TESTS := $(patsubst %,tests/%.py, \
 	base/database/test_growth base/database/test_plans cleanup/test_cleanup cleanup/test_statements_and_locks \

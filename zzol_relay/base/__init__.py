@@ -24,6 +24,7 @@ The remaining modules are:
 - ``untraced``: keeps the relay's polling out of the application's traces.
 - ``signals``: handles SIGTERM and SIGINT in long-running commands.
 - ``private_access``: rules and helpers for using other libraries' private APIs.
+- ``pyjwt_versions``: passes keys to PyJWT in the form that its version expects.
 - ``listening``: opens the listening sockets for ``serve`` and the dashboard.
 - ``matched_texts``: parts of messages that the relay's own code looks for.
 - ``plurals``: puts counts into messages.

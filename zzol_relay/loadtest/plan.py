@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 import jwt
 
 from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.pyjwt_versions import signing_key
 from zzol_relay.loadtest.errors import PlanError
 from zzol_relay.loadtest.faults import Fault
 from zzol_relay.loadtest.thresholds import Threshold
@@ -155,7 +156,7 @@ class LoadPlan:
         expires = int(time.time() + self.duration) + 3600
         # Pad the key to avoid PyJWT's short-key warning. The signature is the same, because HMAC also pads with zeros.
         key = self.secret.encode().ljust(64, b"\0")
-        return self.secret and jwt.encode({**self.claims, **claims, "exp": expires}, key)
+        return self.secret and jwt.encode({**self.claims, **claims, "exp": expires}, signing_key(key))
 
 
 def socket_url(address: str) -> str:

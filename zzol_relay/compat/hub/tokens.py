@@ -11,6 +11,7 @@ from typing import Any
 import jwt
 
 from zzol_relay.base.errors import ConfigurationError
+from zzol_relay.base.pyjwt_versions import signing_key, verifying_key
 from zzol_relay.compat.deprecation import deprecated
 from zzol_relay.compat.hub.room_types import RoomNames
 from zzol_relay.hub.auth.tokens import ClientAuthenticator, Grant, Tokens, _Claims
@@ -49,7 +50,8 @@ def with_room(tokens: Tokens, token: str, claims: _Claims, grant: Grant) -> Gran
     if not forms or not isinstance(forms[0].key, bytes):
         return grant
     try:
-        jwt.api_jws.decode(token, forms[0].key, ["HS256"])
+        key = verifying_key(token, forms[0].key, ["HS256"])
+        jwt.api_jws.decode(token, key, ["HS256"])
     except jwt.PyJWTError:
         return grant
     deprecated("A token with the claim room", 'Name the channel in the claim allow: ["STREAM:ROOM"].')
@@ -89,7 +91,7 @@ def issue(today: object, self: Tokens, subject: str, room: str, *, lifetime: flo
             # Never add aud: a hub without an audience doesn't honor the room of a token that has one.
             if self._issuer:
                 claims["iss"] = self._issuer
-            return jwt.encode(claims, forms[0].key, "HS256", headers={"kid": name})
+            return jwt.encode(claims, signing_key(forms[0].key), "HS256", headers={"kid": name})
     raise ConfigurationError("public keys cannot sign tokens: add a secret, or sign them in your login service")
 
 

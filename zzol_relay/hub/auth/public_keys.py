@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 import jwt
 from jwt.utils import base64url_encode, from_base64url_uint
 
+from zzol_relay.base.pyjwt_versions import verifying_key
+
 _MIN_RSA_BITS = 2048
 _ED25519 = ["EdDSA", "Ed25519"]
 """Two names for the same algorithm. The second was introduced by RFC 9864."""
@@ -44,7 +46,8 @@ class PublicKey(NamedTuple):
         Raise ``jwt.PyJWTError`` if the token isn't a well-formed JWT.
         """
         with suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError, jwt.InvalidKeyError):
-            return bytes(_verifier().decode(token, self.key, self.algorithms))
+            key = verifying_key(token, self.key, self.algorithms, _verifier())
+            return bytes(_verifier().decode(token, key, self.algorithms))
         return None
 
 

@@ -27,6 +27,7 @@ from zzol_relay.base.early.lazy_adapters import load, with_old_names
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.pydantic_models import encode_model
 from zzol_relay.base.log import get_logger
+from zzol_relay.base.pyjwt_versions import signing_key, verifying_key
 from zzol_relay.hub.auth.jwks import KeySet
 from zzol_relay.hub.auth.public_keys import ALGORITHMS
 from zzol_relay.hub.wire.codes import try_again
@@ -305,7 +306,8 @@ class Tokens:
             "channels": list(channels) or None,
         }
         given = {claim: value for claim, value in claims.items() if value is not None}
-        return jwt.encode(given, self._keys[name][0].key, "HS256", headers={"kid": name}, json_encoder=_ClaimsEncoder)
+        key = signing_key(self._keys[name][0].key)
+        return jwt.encode(given, key, "HS256", headers={"kid": name}, json_encoder=_ClaimsEncoder)
 
     def check(self, token: str | None) -> Grant:
         """Verify a token.
@@ -365,7 +367,8 @@ class Tokens:
         for forms in self._keys.values():
             for key, algorithms in forms:
                 with suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError, jwt.InvalidKeyError):
-                    return bytes(jwt.api_jws.decode(token, key, algorithms))
+                    bound_key = verifying_key(token, key, algorithms)
+                    return bytes(jwt.api_jws.decode(token, bound_key, algorithms))
         if self._key_set is None:
             raise _UnknownKeyError
         return self._verify_with_published_keys(token, self._key_set)
