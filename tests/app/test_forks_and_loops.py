@@ -301,13 +301,17 @@ def test_starting_what_ran_at_the_fork_logs_an_error(kind, relay, caplog):
     assert "was running when the process forked" in asyncio.run(main())
 
 
-def test_a_daemon_keeps_reading_on_the_loop_that_it_inherited(relay):
+@pytest.mark.parametrize("starts_another", [False, True])
+def test_a_daemon_keeps_reading_on_the_loop_that_it_inherited(relay, starts_another):
     def start_and_detach():
         heard = []
         loop = asyncio.SelectorEventLoop()
         loop.run_until_complete(relay.subscribe("room", lambda stream, entries: heard.extend(entries)).start())
+        another = relay.subscribe("room", lambda stream, entries: None)
 
         def resume():
+            if starts_another:
+                loop.run_until_complete(another.start())
             relay.publish_sync("room:A", "t")
             loop.run_until_complete(until(lambda: heard))
 

@@ -18,7 +18,7 @@ class OwnerLoop:
     __slots__ = ("_loop", "_pending")
 
     def __init__(self) -> None:
-        self._loop = _running_loop()
+        self._loop = running_loop()
         # A counter, with one item per call. Unlike += on an integer, append() and pop() are atomic.
         self._pending: list[None] = []
 
@@ -29,7 +29,7 @@ class OwnerLoop:
         pending.
         """
         loop = self._loop
-        if loop is None or loop is _running_loop():
+        if loop is None or loop is running_loop():
             return False
         if loop.is_closed():
             return True
@@ -49,7 +49,7 @@ class OwnerLoop:
 
 def require_loop(method: str) -> None:
     """Raise ``RuntimeError`` unless an event loop runs in this thread."""
-    if _running_loop() is None:
+    if running_loop() is None:
         raise no_loop_error(method, "pass it to loop.call_soon_threadsafe()")
 
 
@@ -59,7 +59,8 @@ def no_loop_error(method: str, remedy: str) -> RuntimeError:
     )
 
 
-def _running_loop() -> asyncio.AbstractEventLoop | None:
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """Return this thread's running event loop, if any. A forked child has none until it runs one itself."""
     try:
         return asyncio.get_running_loop()
     except RuntimeError:

@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from zzol_relay.base.background.loop_calls import running_loop
 from zzol_relay.base.log import get_logger
 
 _log = get_logger("zzol_relay")
@@ -36,8 +37,8 @@ class LoopOrigin:
 
     @property
     def is_gone(self) -> bool:
-        """Whether the loop has closed or belongs to a parent process."""
-        return self.is_inherited or self.loop.is_closed()
+        """Whether the loop has closed, or belongs to a parent process and hasn't been resumed by the caller."""
+        return self.loop.is_closed() or (self.is_inherited and self.loop is not running_loop())
 
     @property
     def runs_in_another_thread(self) -> bool:
@@ -62,7 +63,7 @@ class LoopOrigin:
         This doesn't raise, because a test suite or a forked job may start its application without needing any events.
         """
         about = {"reader": subject}
-        if self.is_inherited:
+        if self.is_inherited and self.is_gone:
             _log.error(
                 "a hub or projection was running when the process forked, so it receives no events here; start it only"
                 " after the fork",
