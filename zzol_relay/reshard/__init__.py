@@ -40,7 +40,9 @@ This state has to stay valid after resharding, even if Redis later loses data an
   trusted if the database has the same shard count, which rules out a database backup from before resharding.
 - Consumer groups are recreated with their position after the moved entries, and their names are saved in the database.
 - A consumer's recorded start positions don't change. After resharding, the latest one applies to all shards.
-- A shard's deduplication keys and last sequence numbers are deleted for the channels that have left it.
+- A shard's deduplication keys and last sequence numbers are deleted for the channels that have left it. Don't copy
+  the deduplication keys of numbered outbox events to the new shard: without the last sequence number, they would keep
+  the loss check from resending events that the poller is waiting for.
 - Projection states move with their channels. From an older snapshot, a shard only keeps the channels it still owns.
 - Scheduled events and outbox dead letters are assigned a shard when they are sent.
 - A consumer dead letter keeps its old shard and entry ID, but contains a copy of the entry, so replaying it doesn't
