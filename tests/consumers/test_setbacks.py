@@ -1,5 +1,6 @@
 """A lossy failover: a consumer applies again what it has lost, skips what is undone, and takes reused numbers."""
 
+import threading
 from contextlib import closing
 
 import pytest
@@ -8,12 +9,25 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.support.backend import SECRET, Backend
 from tests.support.backups import back_up, undone
-from tests.support.consumers import FAST, KEY, ORDERS, Effects, add_numbers, group_is_done, order, record, write
+from tests.support.consumers import (
+    FAST,
+    KEY,
+    ORDERS,
+    Effects,
+    add_entry,
+    add_numbers,
+    group_is_done,
+    order,
+    record,
+    write,
+)
 from tests.support.databases import ON_ONE_DATABASE, TABLES
 from tests.support.outbox import column, execute
 from tests.support.streams import statuses
-from tests.support.waiting import until, wait_until
+from tests.support.waiting import MAX_WAIT, until, wait_until
 from zzol_relay import Stream, stream_keys
+from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
+from zzol_relay.consumers.execution import Execution
 from zzol_relay.migrations import migrate
 
 pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("relay_tables")]
@@ -123,6 +137,43 @@ def test_lost_work_comes_before_the_next_event(engine, effects, start_consumer, 
     add_numbers(redis_client, "A", [4])
     effects.wait_for(4)
     assert effects.of("A") == [1, 2, 3, 4]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("lost_sequence", "next_sequence"), [(2, 3), (None, 2)], ids=["recorded", "direct"])
+def test_lost_work_comes_before_an_event_whose_transaction_was_slow_to_begin(
+    lost_sequence, next_sequence, engine, effects, start_consumer, redis_client, monkeypatch, caplog
+):
+    """The consumer rewinds while the next event waits for a connection, so its transaction sees no lost commits."""
+    start_consumer(heartbeat_interval=0.2)
+    add_numbers(redis_client, "A", [1])
+    effects.wait_for(1)
+    restore = back_up_all(engine, effects)
+    add_entry(redis_client, "A", 2, sequence=lost_sequence)
+    effects.wait_for(2)
+    wait_until(lambda: group_is_done(redis_client))
+    is_waiting = threading.Event()
+    has_resumed = threading.Event()
+    transact = Execution._transact
+    resume = ConsumerSafeguards.resume
+
+    def transact_late(self, taken):
+        is_waiting.set()
+        assert has_resumed.wait(MAX_WAIT)
+        return transact(self, taken)
+
+    async def resume_and_signal(self, key):
+        await resume(self, key)
+        if "has lost commits" in caplog.text:
+            has_resumed.set()
+
+    monkeypatch.setattr(Execution, "_transact", transact_late)
+    monkeypatch.setattr(ConsumerSafeguards, "resume", resume_and_signal)
+    add_entry(redis_client, "A", 3, sequence=next_sequence)
+    assert is_waiting.wait(MAX_WAIT)
+    restore()
+    effects.wait_for(3)
+    assert effects.of("A") == [1, 2, 3]
 
 
 @pytest.mark.extended

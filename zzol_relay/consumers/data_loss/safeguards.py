@@ -68,8 +68,12 @@ class ConsumerSafeguards:
         return self._undone.screen(connection, entries)
 
     def screen_condition(self, connection: Connection, received: Received, sequence: int) -> Sql:
-        """Build a SQL condition under which the entry passes ``screen``. Callers must also check ``must_resume``."""
+        """Build a SQL condition under which the entry passes ``screen``. Callers must also check ``is_suspect``."""
         return self._undone.screen_condition(connection, received, sequence)
+
+    def is_suspect(self, received: Received) -> bool:
+        """Return whether lost commits that are already known must be redone before this entry."""
+        return self._undone.is_suspect(received)
 
     def is_before_start(self, connection: Connection, received: Received) -> bool:
         """Return whether a repaired event predates the first start of a ``start="end"`` consumer."""

@@ -164,6 +164,11 @@ class Group:
     def generation(self) -> str:
         return f"{self._shard_generation} {self._rewinds}"
 
+    def predates_rewind(self, received: Received) -> bool:
+        """Return whether ``deliver_again`` has been called since the entry was delivered. Thread-safe."""
+        # Replayed dead letters have no generation.
+        return bool(received.generation) and not received.generation.endswith(f" {self._rewinds}")
+
     def read_generation(self, servers: Servers) -> str:
         """Return what ``generation`` would be if a lease were requested now. Blocking and thread-safe."""
         (found,) = ask(servers, self.key, [tuple(self._lease_command(_ShardAction.LIFE))])
