@@ -53,6 +53,8 @@ dies before saving its progress, the next round finds the same witness missing, 
   value may lag behind the exact value as long as there is no entry between them.
 - *A repair only resets rows to pending.* This leaves a single code path for sending events, and an interrupted repair
   can resume without any state of its own.
+- *A resent event is added even if the shard has one of its former entries,* unless it has a deduplication key.
+  Readers may have moved past that entry or been told to skip it, and the shard may no longer owe it.
 
 **Losses left to the operator**
 
