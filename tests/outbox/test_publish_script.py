@@ -139,6 +139,38 @@ def test_an_undone_event_that_is_recorded_again_with_another_sequence_is_no_dupl
     assert values(redis_client) == [1, 2]
 
 
+@pytest.mark.parametrize(
+    ("mode", "channel"),
+    [
+        (Mode.NEXT, "room:log"),
+        (Mode.HEAD, "room:log"),
+        (Mode.RESTORE, "room:log"),
+        (Mode.UNORDERED, "room"),
+    ],
+)
+def test_a_recorded_event_is_no_duplicate_of_a_direct_event_in_another_channel(mode, channel, send, redis_client):
+    send(1, Mode.ONCE, prev_sequence=None)
+    recorded = send(1, mode, channel=channel)
+    assert recorded.kind is OutcomeKind.PUBLISHED
+    assert send(1, mode, channel=channel) == Outcome(OutcomeKind.DUPLICATE, recorded.detail)
+    assert send(1, Mode.ONCE, prev_sequence=None).kind is OutcomeKind.DUPLICATE
+    assert [fields["subject"] for _, fields in redis_client.xrange(KEY)] == ["room:A", channel]
+
+
+def test_a_recorded_event_is_a_duplicate_of_a_direct_event_in_its_own_channel(send):
+    direct = send(1, Mode.ONCE, prev_sequence=None)
+    assert send(1, Mode.NEXT) == Outcome(OutcomeKind.DUPLICATE, direct.detail)
+
+
+def test_the_sequence_number_identifies_a_duplicate_whose_entry_was_trimmed(send, redis_client):
+    send(1, Mode.ONCE, prev_sequence=None)
+    redis_client.xtrim(KEY, 0, approximate=False)
+    recorded = send(1, Mode.NEXT, channel="room:log")
+    assert recorded.kind is OutcomeKind.PUBLISHED
+    redis_client.xtrim(KEY, 0, approximate=False)
+    assert send(1, Mode.HEAD, channel="room:log") == Outcome(OutcomeKind.DUPLICATE, recorded.detail)
+
+
 def test_a_failing_xadd_leaves_nothing_behind(send, redis_client):
     """If the id were remembered before XADD, the lost event would count as a duplicate later."""
     redis_client.set(KEY, "not a stream")

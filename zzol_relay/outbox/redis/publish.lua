@@ -44,7 +44,7 @@ end
 local retention = tonumber(shard[2] or '0')
 local must_trim = retention > 0
 
--- is_new_again, UNKNOWN_ORIGIN and the *_doubt functions matter only after Redis or the database has lost data.
+-- is_new_again, UNKNOWN_ORIGIN and the *_doubt functions matter only after data loss, or if an event ID is reused.
 -- include ./data_loss.lua
 
 -- Check the order of an event in next or head mode. Return a rejection result if the event can't be added. Otherwise,
@@ -109,7 +109,7 @@ local function publish(k, event)
   if has_alias and not seen then
     seen = call('GET', KEYS[k + 3])
   end
-  if seen and not is_new_again(seen, event, ordered) then
+  if seen and not is_new_again(k, seen, event, ordered) then
     return 'DUPLICATE ' .. seen
   end
 
