@@ -1,6 +1,8 @@
 """A failure can be stored whatever its text is, and a restart during its backoff costs no attempt."""
 
 import pytest
+from sqlalchemy import text
+from sqlalchemy.exc import DBAPIError
 
 from tests.support.consumers import add_numbers, group_is_done, inbox, pending
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
@@ -99,3 +101,32 @@ def test_the_wait_that_a_handler_has_asked_for_is_no_backoff(engine, start_consu
     relay.stop()
     start_consumer(handler)
     wait_until(lambda: inbox(engine) == {"applied": 1})
+
+
+@ON_ONE_DATABASE
+@pytest.mark.usefixtures("effects")
+@pytest.mark.parametrize("is_replay", [False, True], ids=["live", "replay"])
+def test_a_rejection_is_stored_and_logged_without_secrets(is_replay, engine, start_consumer, redis_client, caplog):
+    caplog.set_level("INFO", "zzol_relay.consumer")
+
+    def handler(session, event):
+        if is_replay and not event.replayed:
+            raise ValueError("not yet")
+        if event.data == 1:
+            raise RejectedError(f"{event.channel} is unpaid\n402 for 'https://shop:secret@pay.example/?key=secret'")
+        try:
+            session.execute(text("INSERT INTO effect (number) VALUES (:card)"), {"card": "secret"})
+        except DBAPIError as error:
+            raise RejectedError(str(error)) from error
+
+    add_numbers(redis_client, "A", [1, 2])
+    relay = start_consumer(handler, max_attempts=1)
+    wait_until(lambda: group_is_done(redis_client))
+    relay.consumer_dead_letters.replay(DeadLetterFilter())
+    wait_until(lambda: inbox(engine) == {"rejected": 2})
+    of_client, of_database = column(engine, "SELECT reason FROM zzol_inbox_event ORDER BY sequence")
+    assert of_client == "orders:A is unpaid\n402 for 'https://shop:***@pay.example/?key=<data>'"
+    assert "Incorrect integer value: '<data>'" in of_database
+    assert "secret" not in of_database
+    logged = [record.reason for record in caplog.records if "event rejected" in record.message]
+    assert is_replay or logged == [of_client, of_database]

@@ -62,6 +62,8 @@ _QUERY_VALUE = re.compile(
     re.VERBOSE,
 )
 _QUOTED_URL = re.compile(r"""(['"])(?:\w+:)?/[^\s'"?]*\?.*?\1""")
+_STATEMENT = re.compile(r"\[(?:SQL|parameters): ")
+"""Matches the start of the statement or the parameters that SQLAlchemy appends to a database error."""
 _MAX_WRAPPERS = 20
 _OUTSIDE_HANDLER = "(raised before or after this handler's code ran, for example when its changes were flushed)"
 _OURS = f"{PurePath(__file__).parents[2]}/"
@@ -153,14 +155,31 @@ def redacted_message(error: BaseException, *data: object) -> str:
 
     The given event ``data``, values quoted by the database, and URL query values are redacted.
     """
-    message = _QUOTED_IN_TRANSLATION.sub(rf"\g<before>'{HIDDEN}'", _first_line(error))
-    message = _QUOTED_BY_DATABASE.sub(rf"\1'{HIDDEN}'", message)
+    message = _without_database_values(_first_line(error))
     for of_one_event in data:
         message = redact_data(of_one_event, message)
     message = _without_query_values(message)
     if fields := invalid_fields(error):
         message += f": {', '.join(fields)}"[:MAX_ERROR]
     return message
+
+
+def redacted_reason(rejection: BaseException, data: object) -> str:
+    """Return a rejection's message, redacted like ``redacted_message`` because it may quote another exception.
+
+    All lines are kept, up to any SQL statement or parameters.
+    """
+    message = safe_str(rejection)
+    if statement := _STATEMENT.search(message):
+        message = message[: statement.start()].rstrip()
+    message = "\n".join(map(_without_database_values, message.split("\n")))
+    message = redact_data(data, message)
+    return _without_query_values(message)
+
+
+def _without_database_values(line: str) -> str:
+    line = _QUOTED_IN_TRANSLATION.sub(rf"\g<before>'{HIDDEN}'", line)
+    return _QUOTED_BY_DATABASE.sub(rf"\1'{HIDDEN}'", line)
 
 
 def _without_query_values(message: str) -> str:

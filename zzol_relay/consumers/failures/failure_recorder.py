@@ -11,7 +11,7 @@ from zzol_relay.base.database.connections.errors import is_outage, log_failure
 from zzol_relay.base.database.failed_attempts import BACKEND_OUTAGE, WAITS_FOR_RELEASE, FailedAttempt, Wait
 from zzol_relay.base.errors import RetryLater
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.reporting.error_report import MAX_ERROR, ErrorReport, redact_data, report_error, safe_str
+from zzol_relay.base.reporting.error_report import MAX_ERROR, ErrorReport, redacted_reason, report_error, safe_str
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.failures.transient_errors import is_unavailable
 from zzol_relay.consumers.redis.group import Received
@@ -102,7 +102,8 @@ class FailureRecorder:
         return self._report(received, error).text
 
     def reason(self, received: Received, rejection: Exception) -> str:
-        return redact_data(self.data(received), safe_str(rejection))
+        """Return the rejection's reason as it is stored and logged."""
+        return redacted_reason(rejection, self.data(received))
 
     def event_fields(self, received: Received) -> dict[str, str | None]:
         """Return log fields that identify the event, or an empty dict for an invalid entry."""
