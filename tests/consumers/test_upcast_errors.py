@@ -1,8 +1,10 @@
-"""An event whose upcast fails waits for its turn, like an event whose handler would fail."""
+"""An event whose upcast fails waits for its turn, and an upcast that makes the consumer skip an event is reported."""
+
+import dataclasses
 
 import pytest
 
-from tests.support.consumers import add_numbers, group_is_done, inbox
+from tests.support.consumers import add_entry, add_numbers, group_is_done, inbox
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter, InboundEvent, RejectedError
@@ -42,3 +44,17 @@ def test_it_waits_for_a_missing_predecessor(engine, start_consumer, redis_client
     wait_until(lambda: group_is_done(redis_client))
     assert effects.of("A") == [1, 2, 4]
     assert inbox(engine) == {"applied": 3, "dead": 1}
+
+
+@pytest.mark.parametrize("is_numbered", [True, False])
+def test_an_upcast_to_an_undeclared_type_is_reported_once(is_numbered, start_consumer, redis_client, effects, caplog):
+    def upcast(event: InboundEvent) -> InboundEvent:
+        return dataclasses.replace(event, type="user.created") if event.type == "signup" else event
+
+    for number, type_ in enumerate(["ignored", "signup", "signup", "login"], 1):
+        add_entry(redis_client, "A", number, sequence=number if is_numbered else None, type=type_)
+    start_consumer(declare={"upcast": upcast, "types": ["signup", "login"]})
+    wait_until(lambda: group_is_done(redis_client))
+    assert effects.of("A") == [4]
+    (warning,) = [record for record in caplog.records if "upcast" in record.message]
+    assert (warning.levelname, warning.type, warning.upcast_type) == ("WARNING", "signup", "user.created")

@@ -27,7 +27,7 @@ from zzol_relay.base.redis.keys import AUTO_NAMED_SUFFIX
 from zzol_relay.base.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled, LoopFailed
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.failures.replay_queue import ReplayQueue
-from zzol_relay.consumers.monitoring.handler_checks import SkippedVersions
+from zzol_relay.consumers.monitoring.handler_checks import SkippedVersions, UndeclaredTypes
 from zzol_relay.consumers.monitoring.stalls import HeldLanes, Progress
 from zzol_relay.consumers.redis.group import Group, GroupGone, Received
 from zzol_relay.consumers.restarts import keep_running
@@ -119,6 +119,7 @@ class ConsumerRunner:
         self._held = HeldLanes(self._lanes.buffer.holds)
         self._progress = Progress()
         self._skipped = SkippedVersions(consumer)
+        self._undeclared = UndeclaredTypes(consumer)
         # Shared by the workers, because an outage stops them all.
         self._outages = self._health(f"consumer {self.name}")
         self._stopping = False
@@ -387,6 +388,8 @@ class ConsumerRunner:
             self._postponed.pop((received.key, received.id), None)
             if received.skipped is not None:
                 self._skipped.warn(received.skipped, _event_or_entry_id(received))
+            if received.undeclared_type is not None:
+                self._undeclared.warn(received)
         result.retry_in = max(result.retry_in, self._held.record(result))
         self._report_failure(result)
         if len(result.handled) > 1:

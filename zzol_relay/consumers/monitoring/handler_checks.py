@@ -15,7 +15,7 @@ from zzol_relay.base.errors import InvalidEventError, RelayError
 from zzol_relay.base.events.event import MAX_TYPE, validate_name
 from zzol_relay.base.log import get_logger
 from zzol_relay.consumers.consumer import Consumer
-from zzol_relay.consumers.redis.group import NewerVersion
+from zzol_relay.consumers.redis.group import NewerVersion, Received
 
 _log = get_logger("zzol_relay.consumer")
 
@@ -108,6 +108,30 @@ class SkippedVersions:
                 "schema_version": skipped.version,
                 "known_version": self._consumer.versions.get(skipped.type),
                 "event_id": event_id,
+            },
+        )
+
+
+class UndeclaredTypes:
+    """Warns, once per event type, that a consumer skips events because its upcast returns a type outside ``types``."""
+
+    def __init__(self, consumer: Consumer) -> None:
+        self._consumer = consumer
+        self._warned_of: set[str] = set()
+
+    def warn(self, received: Received) -> None:
+        entry = received.entry
+        if entry is None or entry.type in self._warned_of:
+            return
+        self._warned_of.add(entry.type)
+        _log.warning(
+            "a consumer skips events because its upcast returns a type that is not in its types;"
+            " to handle them, list both the old and the new type",
+            extra={
+                "consumer": self._consumer.name,
+                "type": entry.type,
+                "upcast_type": received.undeclared_type,
+                "event_id": entry.event_id,
             },
         )
 
