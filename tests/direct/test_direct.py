@@ -119,6 +119,21 @@ async def test_once_trims_behind_a_group_and_still_recognizes_duplicates(either,
     assert redis_client.xlen("zzol:{room:0}") == 201
 
 
+@ON_VALKEY_TOO
+@pytest.mark.parametrize("command", ["get", "set", "xadd"])
+async def test_once_writes_nothing_if_a_command_in_its_script_is_denied(command, either, redis_server, redis_client):
+    redis_client.execute_command("ACL", "SETUSER", "player", "reset", "on", ">p", "~zzol:*", "+@all", f"-{command}")
+    sender = either(Stream(name="room"), url=redis_server.url.replace("redis://", "redis://player:p@"))
+    event = tap(1, event_id=uuid.uuid4())
+    with pytest.raises(BrokerUnavailableError, match="nothing was written: NOPERM"):
+        await sender.publish(event, once=True)
+    assert numbers(redis_client) == []
+    # The denial may concern only once=True, so it doesn't open the circuit breaker.
+    redis_client.execute_command("ACL", "SETUSER", "player", f"+{command}")
+    await sender.publish(event, once=True)
+    assert numbers(redis_client) == [1]
+
+
 async def test_once_works_for_a_user_who_may_not_trim(either, redis_server, redis_client):
     redis_client.execute_command("ACL", "SETUSER", "player", "reset", "on", ">p", "~zzol:*", "+@all", "-xtrim")
     sender = either(Stream(name="room"), url=redis_server.url.replace("redis://", "redis://player:p@"))

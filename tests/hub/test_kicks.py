@@ -9,6 +9,7 @@ import pytest
 from tests.support.directives import Backend, player
 from tests.support.hub import TOKENS
 from tests.support.waiting import until
+from zzol_relay import BrokerUnavailableError
 from zzol_relay.hub import Forward, RefusedError, Rules
 from zzol_relay.hub.control import directives
 from zzol_relay.hub.redis import user_table
@@ -226,6 +227,19 @@ async def test_a_hub_that_has_missed_the_directive_makes_up_for_it(backend, monk
     ann = await player(deaf, channels=["room:A"])
     await here.hub.block("ann")
     assert await ann.closed() == 3503
+
+
+@pytest.mark.parametrize("command", ["hset", "zrem", "zadd", "pexpire", "xadd"])
+async def test_a_change_that_redis_denies_is_not_stored(command, backend, redis_server, redis_client):
+    redis_client.execute_command("ACL", "SETUSER", "hub", "reset", "on", ">p", "~*", "+@all")
+    served = await backend.serve({"redis_url": redis_server.url.replace("//", "//hub:p@")})
+    await served.hub.block("ann")
+    before = redis_client.hgetall(BLOCKS)
+    redis_client.execute_command("ACL", "SETUSER", "hub", f"-{command}")
+    with pytest.raises(BrokerUnavailableError, match="NOPERM"):
+        await served.hub.unblock("ann")
+    redis_client.execute_command("ACL", "SETUSER", "hub", f"+{command}")
+    assert redis_client.hgetall(BLOCKS) == before
 
 
 @pytest.mark.extended

@@ -100,6 +100,24 @@ def test_errors_that_concern_all_events_are_an_outage(
     check(engine, own_client, facts, committed)
 
 
+@pytest.mark.parametrize("command", ["time", "set", "xadd", "hmget"])
+def test_a_command_denied_inside_the_script_is_an_outage(command, engine, make_relay, own_redis, facts, own_client):
+    streams = [Stream(name="room", shards=2)]
+    relay = make_relay(engine, streams, redis_url=own_redis.url, poller_delay=0.5, max_attempts=2)
+    events = record(relay, engine)
+    wait_until_published(engine, facts, 1)
+    own_client.execute_command("ACL", "SETUSER", "default", f"-{command}")
+    events += record(relay, engine, "A")
+    events += record(relay, engine, "B", count=3)
+    facts.wait_for(circuit_opened)
+    # This tries a test write, which must fail for as long as publishing would.
+    relay.run_once()
+    assert len(facts.of(CircuitChanged)) == 1
+    assert len(entries_in_order(own_client, shards=2)) == 1
+    own_client.execute_command("ACL", "SETUSER", "default", f"+{command}")
+    check(engine, own_client, facts, [str(event.event_id) for event in events])
+
+
 @pytest.mark.extended
 def test_a_restart_with_data_loses_and_repeats_nothing(engine, make_relay, facts):
     """However long the outage is."""

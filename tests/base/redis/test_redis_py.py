@@ -59,6 +59,8 @@ def test_redis_py_can_keep_a_connection_after_an_error():
         "CLUSTERDOWN The cluster is down",
         "MOVED 3999 127.0.0.1:6381",
         "TRYAGAIN Multiple keys request during rehashing of slot",
+        "ERR The user executing the script can't run this command or subcommand script: 1f, on @user_script:1.",
+        "ACL failure in script: User app has no permissions to run the 'time' command script: 1f, on @user_script:1.",
     ],
 )
 def test_errors_that_concern_all_commands_are_an_outage(message):

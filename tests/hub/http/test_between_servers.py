@@ -12,7 +12,7 @@ from tests.support.http_clients import http_peer
 from tests.support.hub import add
 from tests.support.timeouts import SHORT
 from tests.support.waiting import until
-from zzol_relay import Settings
+from zzol_relay import BrokerUnavailableError, Settings
 from zzol_relay.hub import CloseCode
 from zzol_relay.hub.redis.inbox import HubInbox, InboxReply, InboxSender
 
@@ -227,6 +227,19 @@ async def test_the_least_rights_of_an_application_are_enough(serve_http, http, r
     peer = await http_peer(http, here, via=await serve_http(settings=settings))
     for number in range(2):
         assert await peer.ask("rpc", data=number) == {"data": number}
+
+
+@pytest.mark.parametrize("command", ["xadd", "pexpire", "hset"])
+async def test_a_command_that_redis_denies_is_not_queued(command, inbox_and_sender, redis_server, redis_client):
+    redis_client.execute_command("ACL", "SETUSER", "sender", "reset", "on", ">p", "~*", "+@all", f"-{command}")
+    sender = InboxSender(Settings.load({}, redis_url=redis_server.url.replace("//", "//sender:p@")))
+    try:
+        with pytest.raises(BrokerUnavailableError):
+            await sender.send("hub", "ann", b"{}")
+    finally:
+        await sender.close()
+    assert redis_client.keys() == ["zzol:inbox:{hub}:sessions"]
+    assert redis_client.hget("zzol:inbox:{hub}:sessions", "ann") == "0"
 
 
 @pytest.mark.extended

@@ -6,6 +6,8 @@
 --
 -- Both keys expire unless the owning hub keeps writing. All byte counts include ENTRY_COST per command.
 
+-- include permissions.lua
+
 local sessions, commands, action = KEYS[1], KEYS[2], ARGV[1]
 local LIFETIME_MS = 15000
 local ENTRY_COST = 1024
@@ -64,6 +66,8 @@ if tonumber(waiting) >= tonumber(ARGV[3]) then
     return 'full'
 end
 if action == 'send' then
+    require_permission('PEXPIRE', commands, 0)
+    require_permission('HSET', sessions, '', '')
     redis.call('XADD', commands, '*', 'session', ARGV[2], 'data', ARGV[4])
     redis.call('PEXPIRE', commands, LIFETIME_MS)
     redis.call('HSET', sessions, ARGV[2], waiting + #ARGV[4] + ENTRY_COST)

@@ -13,8 +13,12 @@
 --
 -- A record is "<expiry in ms> <change time in microseconds> <key>\t<value>". An empty value is a tombstone.
 -- Returns 0 if the change was refused because the table is full, otherwise 1.
+
+-- include permissions.lua
+
 local hash = KEYS[1] .. ':' .. ARGV[1]
 local sorted = hash .. ':ends'
+local news = KEYS[1] .. ':news'
 local time = redis.call('TIME')
 local micros = time[1] * 1000000 + time[2]
 local now = math.floor(micros / 1000)
@@ -25,6 +29,7 @@ local function parse(record)
 end
 
 local function drop(record)
+  require_permission('HDEL', hash, '')
   local _, _, key = parse(record)
   redis.call('ZREM', sorted, record)
   redis.call('HDEL', hash, key)
@@ -34,7 +39,18 @@ local function is_full()
   return redis.call('HLEN', hash) > tonumber(ARGV[2])
 end
 
+local function require_store_permissions(old)
+  require_permission('HSET', hash, '', '')
+  require_permission('ZADD', sorted, 0, '')
+  require_permission('PEXPIRE', hash, 0)
+  require_permission('PEXPIRE', sorted, 0)
+  if old then
+    require_permission('ZREM', sorted, '')
+  end
+end
+
 local function store(key, record, old)
+  require_store_permissions(old)
   redis.call('HSET', hash, key, record, '', ARGV[3])
   if old then
     redis.call('ZREM', sorted, old)
@@ -69,16 +85,19 @@ if old then
   ends = value == '' and math.max(ends, old_ends) or ends
 end
 local record, mark = string.format('%013.0f %016.0f ', ends, micros) .. key .. '\t' .. value, ARGV[3]
+require_permission('XADD', news, '*', '', '')
 if old or not is_full() then
   store(key, record, old)
 elseif value == '' then
   mark = before
 elseif ARGV[4] == 'evict' then
+  -- Don't evict a record unless the new one can take its place.
+  require_store_permissions()
   drop(redis.call('ZRANGE', sorted, 0, 0)[1])
   store(key, record)
 else
   return 0
 end
-redis.call('XADD', KEYS[1] .. ':news', 'MAXLEN', '~', 20000, '*', 'order', ARGV[8],
+redis.call('XADD', news, 'MAXLEN', '~', 20000, '*', 'order', ARGV[8],
   'table', ARGV[1], 'record', record, 'before', before, 'mark', mark)
 return 1

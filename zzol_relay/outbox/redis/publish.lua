@@ -29,11 +29,13 @@
 -- The reply is one result for a single event, or a list for several. An error doesn't stop later events.
 --
 -- Redis doesn't roll back failed scripts, so this one reads first, then adds the entry, then writes its other keys. If
--- XADD fails (no memory, wrong type), the event must not be remembered as published.
+-- XADD fails (no memory, wrong type), the event must not be remembered as published. The script checks its permission
+-- to write the other keys first, because an entry without a deduplication key would be added again by every retry.
 
 -- include formats.lua
 -- include entry_states.lua
 -- include channel_state.lua
+-- include permissions.lua
 
 local KEYS, call = KEYS, redis.call
 local shard = call('HMGET', KEYS[2], 'epoch', 'retention_ms', 'format', 'setback', 'closed')
@@ -122,6 +124,14 @@ local function publish(k, event)
     if tonumber(event[3]) <= back.reused then
       mark_as_reused(event)
     end
+  end
+
+  require_permission('SET', KEYS[k + 1], '')
+  if ordered then
+    require_permission('SET', KEYS[k + 2], '')
+  end
+  if replay or has_alias or (ordered and back.changed) then
+    require_permission('SET', KEYS[k + 3], '')
   end
 
   local id

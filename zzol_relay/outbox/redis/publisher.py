@@ -261,10 +261,15 @@ class OutboxPublisher:
         except RedisError as error:
             return [error] * len(keys)
 
-    def _pack(self, rows: Sequence[OutgoingEvent], *, with_script: bool = False) -> tuple[Any, ...]:
-        """Build the command for one script call. All rows must belong to the same shard."""
+    def _pack(
+        self, rows: Sequence[OutgoingEvent], *, with_script: bool = False, shard_hash: str = ""
+    ) -> tuple[Any, ...]:
+        """Build the command for one script call. All rows must belong to the same shard.
+
+        If ``shard_hash`` is given, the script reads that key instead of the shard's own hash.
+        """
         shard = ShardKeys(rows[0].stream_key)
-        keys = [shard.stream, shard.shard]
+        keys = [shard.stream, shard_hash or shard.shard]
         events: list[list[str | bytes]] = []
         for row in rows:
             assert row.data is not None
@@ -330,15 +335,18 @@ class OutboxPublisher:
         """Try the publish script on the shard's server, and raise the error if the server can't accept events.
 
         The script is given a scratch key that isn't a stream, so on a healthy server XADD fails with WRONGTYPE and no
-        entry is written.
+        entry is written. It reads the real shard's hash, so that it also runs the commands that trimming needs.
         """
         scratch = ShardKeys(key).test_write
         row = OutgoingEvent(0, complete(Event("probe", "probe")), b"1", scratch, mode=Mode.RESTORE)
-        replies = exchange(client, [("SET", scratch, "1", "PX", "1000"), self._pack([row])])
+        set_scratch = ("SET", scratch, "1", "PX", "1000")
+        shard_hash = ShardKeys(key).shard
+        replies = exchange(client, [set_scratch, self._pack([row], shard_hash=shard_hash)])
         if error_code(replies[-1]) == "NOSCRIPT":
-            replies = exchange(client, [("SET", scratch, "1", "PX", "1000"), self._pack([row], with_script=True)])
+            replies = exchange(client, [set_scratch, self._pack([row], with_script=True, shard_hash=shard_hash)])
         for reply in replies:
-            if isinstance(reply, Exception) and error_code(reply) != "WRONGTYPE":
+            # An unknown format affects only this shard, not its server.
+            if isinstance(reply, Exception) and error_code(reply) not in ("WRONGTYPE", FORMAT_ERROR_CODE):
                 raise reply
 
     def _check_epochs(self, connection: Any) -> None:

@@ -15,6 +15,9 @@ _OUTAGE_CODES = frozenset({
     "NOREPLICAS", "MISCONF", "BUSY", "MASTERDOWN", "UNKILLABLE", "NOTBUSY", "EXECABORT", "NOMASTERLINK", "UNBLOCKED",
 })  # fmt: skip
 
+_SCRIPT_DENIALS = ("The user executing the script can't", "ACL failure in script")
+"""How Redis 7.0 and later versions, respectively, begin the message for a command that a script may not run."""
+
 _TLS_HINTS = {
     "Hostname mismatch": "its certificate is for another name; put the name it was made for into redis_url",
     "IP address mismatch": "its certificate is for another address; put the name it was made for into redis_url",
@@ -30,7 +33,11 @@ def error_code(error: object) -> str:
     """Return an error reply's code, such as NOSCRIPT.
 
     Return '' if the error isn't a reply from Redis, in which case the command may or may not have run.
+
+    Redis reports a missing permission inside a script as ERR. Return NOPERM for it, as for any other denied command.
     """
+    if isinstance(error, ResponseError) and str(error).removeprefix("ERR ").startswith(_SCRIPT_DENIALS):
+        return "NOPERM"
     code = getattr(error, "status_code", None)
     if code:
         return str(code)
