@@ -5,8 +5,9 @@ They read, queue and plan their events like any other consumer. The *backend* is
 1. ``execution``: checks the inbox, sends the new events, and records them in the inbox.
 2. ``requests``: the configuration from ``relay.webhook(...)``, and the signed requests.
 3. ``sender``: determines whether a failure was caused by the events or by the backend.
-4. ``inputs``: keeps one player's bad inputs from holding up a room.
-5. ``busy_lanes``: makes replays take turns with live requests in the same channel.
+4. ``rate_limits``: determines whether a 429 response applies to every request or only to certain channels.
+5. ``inputs``: keeps one player's bad inputs from holding up a room.
+6. ``busy_lanes``: makes replays take turns with live requests in the same channel.
 
 An HTTP request can't be part of a transaction, so the backend may receive an event more than once.
 """

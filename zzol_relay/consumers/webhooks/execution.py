@@ -14,9 +14,9 @@ The limit doubles again after every accepted request.
 If the relay crashes, the events it had read use up an attempt, but an event becomes a dead letter only when its own
 request fails.
 
-``Retry-After`` pauses all requests if it comes with a 429 response or with failing health probes. Otherwise it delays
-only the lanes in that request, and it never delays a refused input. After a 502, 503 or 504 response, the request's
-lanes back off.
+``Retry-After`` pauses all requests if it comes with failing health probes, or with a 429 response that may apply to
+more than one channel (see ``rate_limits``). Otherwise it delays only the lanes in that request, and it never delays a
+refused input. After a 502, 503 or 504 response, the request's lanes back off.
 """
 
 from __future__ import annotations
@@ -198,7 +198,7 @@ class WebhookExecution:
         is_outage = failure.cause is not Cause.TRANSIENT
         await self._recorder.record(entry_from_dead_letter(dead), failure.error, delay, is_backend_outage=is_outage)
         self.replays.count_failure(dead, str(failure.error))
-        if failure.cause is Cause.TRANSIENT or _may_crash_backend(failure):
+        if failure.cause in (Cause.TRANSIENT, Cause.LIMITED) or _may_crash_backend(failure):
             self.replays.delay(dead, delay)
         else:
             self.replays.repeat(dead)
@@ -356,6 +356,8 @@ class WebhookExecution:
             if entry is not None and _may_crash_backend(failure):
                 await self._recorder.record(entry, error, self._settings.reconnect_delay_max, is_backend_outage=True)
             return [LaneResult(batch, FailureKind.OUTAGE_FOR_ALL, str(error), limit=_half(batch)) for batch in batches]
+        if failure.cause is Cause.LIMITED:
+            return await self._after_rate_limit(batches, entry, error)
         delay = 0.0 if error.refuses_content else error.retry_after
         if entry is not None and failure.cause is Cause.TRANSIENT:
             # This failure uses up no attempt and could repeat forever, so record it for operators to see.
@@ -368,6 +370,17 @@ class WebhookExecution:
             return await self._end_flood(batches[0], flood, error)
         throttle = self._settings.reconnect_delay if error.is_overload else 0.0
         return [LaneResult(batch, limit=_half(batch), retry_in=max(throttle, delay)) for batch in batches]
+
+    async def _after_rate_limit(
+        self, batches: list[LaneBatch], entry: Received | None, error: WebhookError
+    ) -> list[LaneResult]:
+        """Retry each lane separately. The worker backs off, so that more lanes don't lead to more requests."""
+        # Delay a lane that was refused on its own, or a few such lanes would keep every worker in backoff.
+        delay = max(error.retry_after, self._settings.reconnect_delay_max) if len(batches) == 1 else 0.0
+        if entry is not None:
+            await self._recorder.record(entry, error, delay)
+        kind = FailureKind.OUTAGE_FOR_ALL
+        return [LaneResult(batch, kind, str(error), limit=_half(batch), retry_in=delay) for batch in batches]
 
     async def _after_event_failure(self, batch: LaneBatch, error: WebhookError, began: float) -> LaneResult:
         """Handle a failure caused by the batch's only entry."""

@@ -121,10 +121,10 @@ class WebhookClient:
         )
         self._backoff_until = 0.0
 
-    async def post(self, request: Request) -> WebhookError | None:
+    async def post(self, request: Request, *, ignores_pause: bool = False) -> WebhookError | None:
         """Send a request. Return None if the backend accepted it, or otherwise the error."""
         host = self._endpoint.host
-        if time.monotonic() < self._backoff_until:
+        if time.monotonic() < self._backoff_until and not ignores_pause:
             return WebhookError(f"{host} has asked for a pause with Retry-After", reached=False)
         try:
             answer = await self._endpoint.notify(request.body, self._signed_headers(request))
@@ -133,11 +133,8 @@ class WebhookClient:
         if 200 <= answer.status < 300:
             return None
         delay = retry_after(answer.headers, time.time())
-        is_limited = answer.status == 429
-        if is_limited:
-            self.back_off(delay)
         text = f"{host} answered with HTTP {answer.status}"
-        return WebhookError(text, reached=not is_limited, status=answer.status, retry_after=delay)
+        return WebhookError(text, reached=answer.status != 429, status=answer.status, retry_after=delay)
 
     def back_off(self, seconds: float) -> None:
         """Send nothing for this long."""

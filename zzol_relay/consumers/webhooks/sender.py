@@ -27,6 +27,7 @@ from collections.abc import Sequence
 from enum import Enum, auto
 
 from zzol_relay.base.events.inbound_event import InboundEvent
+from zzol_relay.consumers.webhooks.rate_limits import Limited, RateLimits
 from zzol_relay.consumers.webhooks.requests import Request, WebhookClient, WebhookError
 
 _FLAKY_SECONDS = 30.0
@@ -65,10 +66,19 @@ class Cause(Enum):
     """The backend has not looked at the events."""
     DOWN = auto()
     """The backend isn't accepting any requests. One of the events may have brought it down."""
+    LIMITED = auto()
+    """The backend accepts probes, but responds with 429 to the events of several channels, or possibly of all."""
     TRANSIENT = auto()
     """A transient failure. The backend accepts some requests, but defers these events or fails for no clear reason."""
     EVENTS = auto()
     """The backend is working, but fails on one of these events (a poison message)."""
+
+
+_CAUSES_OF_429 = {
+    Limited.EVERYONE: Cause.UNREACHED,
+    Limited.SEVERAL_CHANNELS: Cause.LIMITED,
+    Limited.ONE_CHANNEL: Cause.TRANSIENT,
+}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -83,6 +93,7 @@ class WebhookSender:
     def __init__(self, client: WebhookClient, timeout: float) -> None:
         self._client = client
         self._timeout = timeout
+        self._rate_limits = RateLimits(client)
         self._is_down = False
         self._flaky_until = 0.0
         self._healthy_until = 0.0
@@ -92,11 +103,18 @@ class WebhookSender:
 
     async def send(self, events: Sequence[InboundEvent], penalty: Penalty) -> Failure | None:
         """Send the events in one request. Return None if the backend accepted them, or otherwise the failure."""
+        if refusal := self._rate_limits.skip_request():
+            return Failure(refusal, Cause.UNREACHED)
+        channels = {event.channel for event in events}
         was_down = self._is_down
         errors = await self._send_with_resends(Request.of(events), penalty)
         if not errors:
+            self._rate_limits.after_acceptance(channels)
             return None
         error = errors[-1]
+        if error.status == 429:
+            limited = await self._rate_limits.after_refusal(channels, error)
+            return Failure(error, _CAUSES_OF_429[limited])
         if not error.reached:
             return Failure(error, Cause.UNREACHED)
         fails_always = len(errors) >= _max_sends_if_flaky(errors, penalty)
@@ -169,6 +187,8 @@ class WebhookSender:
                 accepted += 1
                 continue
             errors.append(error)
+            if error.status == 429:
+                self._client.back_off(error.retry_after)
             if not error.can_resend_at_once or (not accepted and len(errors) == outage_threshold):
                 break
         self._is_down = not accepted
