@@ -10,6 +10,8 @@ KINDS = ("keyless", "recorded", "self-numbered", "direct", "numbered-direct", "m
 """The kinds of channel. Keyless and mixed channels get both recorded and direct events."""
 FAULTS = ("fails once", "asks to wait", "rejects", "has a bug")
 """What a handler can do after writing its row."""
+LEFTOVERS = ("running statements", "open stream", "late statement")
+"""What a handler can leave behind when it returns or raises."""
 LIVE_EVENTS = 30
 
 
@@ -41,6 +43,9 @@ class Scenario:
     backlog: int
     """How many events are sent before the consumer starts."""
     events: list[Sent] = dataclasses.field(repr=False)
+    driver: str = "pymysql"
+    leftovers: dict[int, str] = dataclasses.field(default_factory=dict, repr=False)
+    """What the handler leaves behind, by event number. This never changes the event's effects."""
 
 
 def draw(seed: int) -> Scenario:
@@ -74,7 +79,14 @@ def draw(seed: int) -> Scenario:
         action=rng.choice(["replay", "discard"]),
         backlog=backlog,
         events=list(_draw_events(rng, kinds, backlog, may_have_gaps)),
+        driver=rng.choice(["pymysql", "pymysql", "asyncmy", "aiomysql"]),
+        leftovers=_draw_leftovers(rng, backlog + LIVE_EVENTS),
     )
+
+
+def _draw_leftovers(rng: random.Random, events: int) -> dict[int, str]:
+    rate = rng.choice([0.03, 0.1, 0.3])
+    return {number: rng.choice(LEFTOVERS) for number in range(events) if rng.random() < rate}
 
 
 def _draw_events(rng: random.Random, kinds: list[str], backlog: int, may_have_gaps: bool) -> Iterator[Sent]:

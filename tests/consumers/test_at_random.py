@@ -8,18 +8,24 @@ A seed fixes the configuration and the events, but not the timing, so a failure 
 Each "process" is a relay with its own engine and threads, which starts much faster than a Python program.
 """
 
+import asyncio
 import contextlib
 import itertools
+import time
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.util import await_only, greenlet_spawn
 
 from tests.consumers.model import predict
 from tests.consumers.scenarios import draw
-from tests.support.consumers import group_is_done, order, record, write
+from tests.support.consumers import WRITE, group_is_done, order, record, write
 from tests.support.selection import seeds
-from tests.support.waiting import wait_until
-from zzol_relay import DeadLetterFilter, RejectedError, RetryLater, Stream
+from tests.support.waiting import until, wait_until
+from zzol_relay import DeadLetterFilter, RejectedError, RelayError, RetryLater, Stream
 
 USUAL_SEEDS = (16, 7, 32, 35, 8894)
 """Between them, these draw every kind of channel and policy. The last fills the buffer from ten shards at once."""
@@ -33,27 +39,67 @@ PAUSES = (
 )
 
 
-class Handler:
-    """Writes a row for each event, and then fails if the scenario says so."""
+READ = text("SELECT number FROM effect")
+STRAY = {"channel": "stray", "number": 0}
+"""A row that only a leftover task or thread writes, and that must never commit."""
 
-    def __init__(self, events):
-        self.events = events
+
+class Handler:
+    """Writes a row for each event, and then leaves work behind or fails if the scenario says so."""
+
+    def __init__(self, scenario, pool):
+        self.scenario = scenario
+        self.is_async = scenario.driver != "pymysql"
         self.is_fixed = False
         self.gaps = {}
+        self.pool = pool
+        self.leftovers = []
+        self.streams = []
+
+    async def handle_async(self, session, event):
+        await session.run_sync(self.handle, event)
 
     def handle(self, session, event):
+        error = self.error_for(event)
+        write(session, event)
+        match self.scenario.leftovers.get(event.data):
+            case "running statements":
+                self.leave_behind(session, writes=error is not None, delay=0)
+            case "late statement":
+                # A plain thread that writes after a success would count as the next handler's.
+                self.leave_behind(session, writes=error is not None or self.is_async, delay=0.003)
+            case "open stream":
+                self.streams.append(session.execute(READ, execution_options={"yield_per": 1}))
+        if error is not None:
+            raise error
+
+    def error_for(self, event):
         is_first_call = event.data not in self.gaps
         self.gaps[event.data] = event.gap
-        write(session, event)
-        match self.events[event.data].fault:
+        match self.scenario.events[event.data].fault:
             case "fails once" if is_first_call:
-                raise ValueError("bad luck")
+                return ValueError("bad luck")
             case "asks to wait" if is_first_call:
-                raise RetryLater("busy", after=0.1)
+                return RetryLater("busy", after=0.1)
             case "rejects":
-                raise RejectedError("not allowed")
+                return RejectedError("not allowed")
             case "has a bug" if not self.is_fixed:
-                raise ValueError("a bug")
+                return ValueError("a bug")
+        return None
+
+    def leave_behind(self, session, *, writes, delay):
+        def work():
+            if delay:
+                await_only(asyncio.sleep(delay)) if self.is_async else time.sleep(delay)
+            for _ in range(3):
+                session.execute(WRITE, STRAY) if writes else session.execute(READ).all()
+
+        if self.is_async:
+            self.leftovers.append(asyncio.ensure_future(greenlet_spawn(work)))
+            if not delay:
+                await_only(asyncio.sleep(0))
+        else:
+            self.leftovers.append(self.pool.submit(work))
 
 
 def id_of(number):
@@ -104,23 +150,48 @@ def assert_effects(effects, model, expected):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(USUAL_SEEDS))
-def test_the_effects_match_the_model(seed, engine, effects, redis_client, make_shop, make_engine, monkeypatch):
+async def test_the_effects_match_the_model(seed, engine, effects, redis_client, make_shop, make_engine, monkeypatch):
     for name in PAUSES:
         monkeypatch.setattr(f"zzol_relay.consumers.{name}", 0.1)
     scenario = draw(seed)
     print(scenario)
-    model = predict(scenario)
     stream = Stream(name="orders", shards=scenario.shards, groups=True)
-    handler = Handler(scenario.events)
-    producer = make_shop(stream).start()
+    loop = asyncio.get_running_loop()
+
+    async def start_process():
+        if handler.is_async:
+            own = create_async_engine(engine.url.set(drivername=f"mysql+{scenario.driver}"))
+            stack.push_async_callback(own.dispose)
+        else:
+            # A late read keeps its connection until its session is garbage collected.
+            own = make_engine(engine.url, max_overflow=-1)
+        relay = make_shop(stream, own, consumer_gap_wait=0.1, **scenario.settings)
+        handle = handler.handle_async if handler.is_async else handler.handle
+        relay.consumer("billing", stream="orders", **scenario.options)(handle)
+        await stack.enter_async_context(relay)
+
+    def start():
+        asyncio.run_coroutine_threadsafe(start_process(), loop).result()
+
+    async with contextlib.AsyncExitStack() as stack:
+        handler = Handler(scenario, stack.enter_context(ThreadPoolExecutor(8)))
+        await asyncio.to_thread(play, scenario, handler, make_shop(stream).start(), start, effects, redis_client)
+        await until(lambda: all(each.done() for each in handler.leftovers))
+    errors = {type(each.exception()) for each in handler.leftovers}
+    # The drivers warn about a late read that interrupts the next handler's stream.
+    assert errors <= {type(None), RelayError, UserWarning}
+    assert effects.of(STRAY["channel"]) == []
+
+
+def play(scenario, handler, producer, start_process, effects, redis_client):
+    model = predict(scenario)
+    engine = effects.engine
     letters = producer.consumer_dead_letters
 
     send(producer, engine, scenario.events[: scenario.backlog])
     delete_missing(redis_client, scenario.events)
     for _ in range(scenario.processes):
-        relay = make_shop(stream, make_engine(engine.url), consumer_gap_wait=0.1, **scenario.settings)
-        relay.consumer("billing", stream="orders", **scenario.options)(handler.handle)
-        relay.start()
+        start_process()
         # The second process joins while the first one is working on the backlog.
         wait_until(lambda: handler.gaps)
     send(producer, engine, scenario.events[scenario.backlog :])

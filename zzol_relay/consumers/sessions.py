@@ -7,16 +7,18 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Protocol
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, event
 from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.exc import FlushError
 
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.sql.routing import Routing
 from zzol_relay.consumers.timeouts import HandlerTimeout
-from zzol_relay.consumers.transactions.savepoint import HandlerOutcome, savepoint
+from zzol_relay.consumers.transactions.guard import GuardedSession, SessionGuard
+from zzol_relay.consumers.transactions.objects import ChangedObjects
+from zzol_relay.consumers.transactions.savepoint import HandlerOutcome, Savepoints
 from zzol_relay.consumers.transactions.sharing import Sharing
 
 SessionClass = type[Session] | type[AsyncSession]
@@ -64,29 +66,39 @@ class Scope(Protocol):
 
 
 class SessionScope:
-    """The ``Scope`` implementation for a SQLAlchemy session."""
+    """The ``Scope`` implementation for a SQLAlchemy session, whose current transaction is ``transaction``."""
 
     def __init__(
         self,
         session: Session,
+        transaction: SessionTransaction,
         call_handler: Callable[[InboundEvent], object],
+        *,
         routing: Routing,
+        guard: SessionGuard,
         timeout: HandlerTimeout | None,
     ) -> None:
-        self._timeout = timeout
         self._session = session
-        self.call_handler = call_handler
+        self._transaction = transaction
+        self._guard = guard
+        self.call_handler = functools.partial(guard.gate.call, call_handler)
         self.connection = routing.connection_of(session)
+        guard.attach(session, self.connection)
         # Make the connection refuse commit() and rollback(), as HandlerSession does. The real commit is unaffected,
-        # because it goes through the transaction object.
+        # because it goes through the connection's transaction object.
         vars(self.connection).update(commit=session.commit, rollback=session.rollback)
-        self._sharing = Sharing(session, self.connection)
+        vars(transaction)["commit"] = session.commit
+        self._sharing = Sharing(session, self.connection, GuardedSession)
+        self.objects = ChangedObjects(session, transaction)
+        self._savepoints = Savepoints(session, self.connection, guard, self.objects, timeout)
+        self.savepoint = self._savepoints.around_handler
         self.flushes_in_commit = False
 
     def keeps_isolation_level(self) -> bool:
         return self._sharing.has_plain_begin()
 
     def flush(self) -> None:
+        self._guard.close_streams()
         # A before_commit listener expects to find the changes in session.new and session.dirty. If there is such a
         # listener, leave the flush to the commit, which comes next.
         self.flushes_in_commit = self._sharing.listens_before_commit()
@@ -105,8 +117,9 @@ class SessionScope:
         raise FlushError(f"the session has changes after {_MAX_FLUSHES} flushes; does a listener add some each time?")
 
     def prepare_for_next(self) -> bool:
-        if not self._sharing.is_pristine():
+        if self._guard.gate.has_leftovers or not self._sharing.is_pristine():
             return False
+        self.objects.keep()
         # Detach the objects as Session.close() would: they keep their values, and the next handler loads fresh ones.
         self._session.expunge_all()
         return True
@@ -114,8 +127,20 @@ class SessionScope:
     def may_commit_after_failure(self) -> bool:
         return self._sharing.may_commit_after_failure()
 
-    def savepoint(self, was_committed: Callable[[], bool]) -> AbstractContextManager[HandlerOutcome]:
-        return savepoint(self._session, self.connection, was_committed, self._timeout)
+    def prepare_for_commit(self) -> None:
+        """Allow the relay's own commit. If the handler's flush was left to it, the handler hasn't ended yet."""
+        del vars(self._transaction)["commit"]
+        self._savepoints.restore_handler_options()
+        if self.flushes_in_commit:
+            # The newest of a session's own listeners runs last.
+            event.listen(self._session, "before_commit", self._end_listeners)
+            self._guard.reopen_for_listeners()
+
+    def _end_listeners(self, session: Session) -> None:
+        if not session.in_nested_transaction():
+            self._guard.close_streams()
+            self._flush_all()
+            self._guard.end_listeners()
 
 
 class HandlerSession(Session):
@@ -139,5 +164,5 @@ def handler_session_class(chosen: SessionClass | None) -> type[Session]:
     """Mix ``HandlerSession`` into ``chosen``, or into its ``sync_session_class`` if it is an ``AsyncSession``."""
     base = chosen.sync_session_class if chosen is not None and issubclass(chosen, AsyncSession) else chosen
     if base is None or base is Session:
-        return HandlerSession
-    return type(base.__name__, (HandlerSession, base), {})
+        return type(HandlerSession.__name__, (HandlerSession, GuardedSession), {})
+    return type(base.__name__, (HandlerSession, base, GuardedSession), {})

@@ -51,6 +51,10 @@ class HandlerTimeout:
         # Ignore errors from these steps, which fail if the connection is already closed.
         self._sqlite_steps = TaskSet(on_error=lambda error: None)
 
+    @property
+    def has_expired(self) -> bool:
+        return self._own_cancellations > 0
+
     def enforce(self, connection: Connection) -> AbstractContextManager[None]:
         """Raise ``HandlerTimeoutError`` if the block times out, even if the handler suppresses the cancellation."""
         is_sqlite = connection.dialect.name == "sqlite"

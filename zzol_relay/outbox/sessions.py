@@ -78,6 +78,11 @@ def call_at_end(session: Session, callback: Callable[[bool], None]) -> None:
     _current_scope(session).callbacks.append(callback)
 
 
+def discard_callbacks(session: Session) -> None:
+    """Discard the callbacks of ``call_at_end`` after a rollback that SQLAlchemy doesn't know about."""
+    _tracker_of(session).scopes.clear()
+
+
 def has_work_at_end(session: Session) -> bool:
     """Return whether there are events, callbacks or routed connections to handle when the transaction ends."""
     tracker = _tracker_of(session)

@@ -6,7 +6,8 @@ import functools
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Dialect, Engine
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, QueuePool
@@ -14,7 +15,7 @@ from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, QueuePoo
 from zzol_relay.base.private_access import is_original, require, unsupported
 
 if TYPE_CHECKING:
-    from sqlalchemy.orm import Session, SessionTransaction
+    from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 
 _LIBRARY = "SQLAlchemy"
 
@@ -123,6 +124,30 @@ def connections_version(transaction: SessionTransaction | None) -> int:
         return 0
     public = getattr(transaction, "connections", None)
     return len(transaction._connections if public is None else public)
+
+
+class FlushedStates(NamedTuple):
+    """Live views of what a transaction has flushed, keyed by ``InstanceState``."""
+
+    inserted: WeakKeyDictionary[Any, Any]
+    updated: WeakKeyDictionary[Any, Any]
+    deleted: WeakKeyDictionary[Any, Any]
+    old_keys: WeakKeyDictionary[Any, Any]
+    """The old and new identity key of each object whose primary key has changed."""
+
+
+def flushed_states(transaction: SessionTransaction) -> FlushedStates:
+    """Return the records that SQLAlchemy keeps for a rollback. If they can't be read, they appear empty."""
+    try:
+        return FlushedStates(transaction._new, transaction._dirty, transaction._deleted, transaction._key_switches)
+    except AttributeError:
+        return FlushedStates(WeakKeyDictionary(), WeakKeyDictionary(), WeakKeyDictionary(), WeakKeyDictionary())
+
+
+def expire_detached(state: InstanceState[Any]) -> None:
+    """Expire an object that belongs to no session, if SQLAlchemy still allows that."""
+    if hasattr(state, "_expire"):
+        state._expire(state.dict, set())
 
 
 def check_commit_preparation() -> None:

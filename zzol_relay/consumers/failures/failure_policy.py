@@ -145,9 +145,10 @@ class FailurePolicy:
                     extra={**log_fields, "again_in": result.retry_in, **event},
                     exc_info=logged,
                 )
-            if result.failure_kind is FailureKind.HELD and isinstance(error, HandlerTimeoutError):
-                # The timed-out statement still holds the channel lock. Count the attempt, or the entry would keep
-                # timing out forever.
+            may_hold_lock = isinstance(error, HandlerTimeoutError) or (has_begun and is_rolled_back)
+            if result.failure_kind is FailureKind.HELD and may_hold_lock:
+                # A canceled statement still holds the channel lock. Count the attempt, or the entry would keep failing
+                # forever.
                 return LaneResult(batch, FailureKind.FAILED, text, alone=True, retry_in=_BLOCKED_RETRY_SECONDS)
             return result
         base = self._settings.retry_delay

@@ -37,6 +37,9 @@ from zzol_relay.consumers.sessions import Scope, SessionScope, handler_session_c
 from zzol_relay.consumers.sql.isolation import read_committed
 from zzol_relay.consumers.sql.routing import Routing
 from zzol_relay.consumers.timeouts import HandlerTimeout
+from zzol_relay.consumers.transactions.gate import Gate
+from zzol_relay.consumers.transactions.guard import SessionGuard
+from zzol_relay.consumers.transactions.late_use import LateWrites
 from zzol_relay.consumers.transactions.stores import ConsumerStores
 from zzol_relay.consumers.transactions.transaction import Transaction
 
@@ -73,6 +76,7 @@ class TransactionAdapter:
         self._routing = Routing(consumer.name, stores.inbox.tables, self._engine, self._bind)
         self._share = share
         self._results = ResultCheck(consumer)
+        self._late_writes = LateWrites(consumer.name)
         self._threads: ResilientExecutor | None = None
 
     def start(self, concurrency: int) -> None:
@@ -137,23 +141,38 @@ class TransactionAdapter:
     def _session_scope(self, span: HandlerSpan) -> Iterator[Scope]:
         consumer = self._consumer
         timeout = None if consumer.timeout is None else HandlerTimeout(consumer.name, consumer.timeout)
-        with (
-            self._pool_slot(),
-            self._session(timeout) as (session, call_handler),
-            span,
-            converting_exit_exceptions(),
-            _hiding_parameters(),
-            session.begin() as transaction,
-            _discarding_unwritable_connection(session),
-        ):
-            with checking_out(self._database_timeout):
-                scope = SessionScope(session, call_handler, self._routing, timeout)
-            yield scope
-            if timeout is not None and scope.flushes_in_commit:
-                timeout.enforce_until_commit(transaction, scope.connection)
+        gate = Gate(is_async=self._is_async, max_wait=self._database_timeout)
+        guard = SessionGuard(gate, self._late_writes)
+        scope = None
+        try:
+            with (
+                self._pool_slot(),
+                self._session(gate, timeout) as (session, call_handler),
+                span,
+                converting_exit_exceptions(),
+                _hiding_parameters(),
+                session.begin() as transaction,
+                _discarding_unwritable_connection(session),
+            ):
+                with checking_out(self._database_timeout):
+                    scope = SessionScope(
+                        session, transaction, call_handler, routing=self._routing, guard=guard, timeout=timeout
+                    )
+                yield scope
+                scope.prepare_for_commit()
+                if timeout is not None and scope.flushes_in_commit:
+                    timeout.enforce_until_commit(transaction, scope.connection)
+        except Exception:
+            if scope is not None:
+                scope.objects.undo_transaction()
+            raise
+        finally:
+            guard.retire()
 
     @contextmanager
-    def _session(self, timeout: HandlerTimeout | None) -> Iterator[tuple[Session, Callable[[InboundEvent], object]]]:
+    def _session(
+        self, gate: Gate, timeout: HandlerTimeout | None
+    ) -> Iterator[tuple[Session, Callable[[InboundEvent], object]]]:
         """Yield a new session, and a function that calls the handler with it."""
         handler = self._consumer.handler
         chosen: Any = self._consumer.session_class
@@ -175,7 +194,10 @@ class TransactionAdapter:
 
         try:
             with _Awaited(outer):
-                yield outer.sync_session, call_handler
+                try:
+                    yield outer.sync_session, call_handler
+                finally:
+                    gate.admit_own_tasks()
         finally:
             if timeout is not None:
                 await_(timeout.release_locks(self._database_timeout))

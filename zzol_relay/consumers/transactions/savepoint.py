@@ -12,6 +12,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from typing import Any
 
 from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
@@ -21,7 +22,11 @@ from zzol_relay.base.database.connections.errors import ConnectionLostError, Rol
 from zzol_relay.base.errors import RelayError
 from zzol_relay.consumers.sql.driver import send_to_driver
 from zzol_relay.consumers.timeouts import HandlerTimeout, HandlerTimeoutError
+from zzol_relay.consumers.transactions.guard import SessionGuard
+from zzol_relay.consumers.transactions.objects import ChangedObjects
+from zzol_relay.outbox.sessions import discard_callbacks
 
+_NO_LIMIT = nullcontext()
 _ROLLED_BACK = (
     "the transaction was rolled back while the handler ran: by a deadlock, or by the handler itself;"
     " a handler must not roll back, and must not close its session"
@@ -40,55 +45,97 @@ class HandlerOutcome:
     committed: bool = False
 
 
-@contextmanager
-def savepoint(
-    session: Session, connection: Connection, was_committed: Callable[[], bool], timeout: HandlerTimeout | None
-) -> Iterator[HandlerOutcome]:
-    """Implement ``Scope.savepoint`` for SQLAlchemy. ``connection`` must be the session's connection."""
-    send_to_driver(connection, "SAVEPOINT zzol_handler")
-    time_limit = nullcontext() if timeout is None else timeout.enforce(connection)
-    outcome = HandlerOutcome()
-    try:
-        with time_limit:
-            yield outcome
-    except Exception as error:
-        outcome.error = error
-    # A timeout closes the connection, which _end() would mistake for an outage. No other work is lost, because a
-    # handler with a timeout never shares its transaction.
-    if not isinstance(outcome.error, HandlerTimeoutError):
-        outcome.committed = _end(session, connection, outcome.error, was_committed)
+class Savepoints:
+    """Implements ``Scope.savepoint`` for SQLAlchemy. ``connection`` must be the session's connection."""
 
+    def __init__(
+        self,
+        session: Session,
+        connection: Connection,
+        guard: SessionGuard,
+        objects: ChangedObjects,
+        timeout: HandlerTimeout | None,
+    ) -> None:
+        self._session = session
+        self._connection = connection
+        self._guard = guard
+        self._objects = objects
+        self._timeout = timeout
+        self._own_options = connection.get_execution_options()
+        self._handler_options: dict[str, Any] = {}
 
-def _end(session: Session, connection: Connection, error: Exception | None, was_committed: Callable[[], bool]) -> bool:
-    """Release the savepoint, or roll back to it. Returns whether the handler has committed the transaction."""
-    if connection.invalidated:
-        raise ConnectionLostError("the connection to the database was lost while the handler ran") from error
-    if connection.closed:
-        raise RolledBackError(_ROLLED_BACK) from error
-    if not connection.in_transaction():
-        # SQLAlchemy rolls back everything if a flush fails.
-        raise error or RelayError("the handler caught the error of a flush; put that step into begin_nested()")
-    survived = _try(connection, "RELEASE SAVEPOINT zzol_handler") if error is None else _undo(session, connection)
-    if survived:
-        return False
-    if error is not None:
-        # Undo anything the handler wrote after the original transaction ended.
-        connection.exec_driver_sql("ROLLBACK")
-    if not was_committed():
-        raise RolledBackError(_ROLLED_BACK) from error
-    return True
+    @contextmanager
+    def around_handler(self, was_committed: Callable[[], bool]) -> Iterator[HandlerOutcome]:
+        send_to_driver(self._connection, "SAVEPOINT zzol_handler")
+        timeout = self._timeout
+        time_limit = _NO_LIMIT if timeout is None else timeout.enforce(self._connection)
+        outcome = HandlerOutcome()
+        try:
+            with time_limit:
+                waits = False
+                try:
+                    yield outcome
+                    waits = True
+                except Exception:
+                    waits = timeout is None or not timeout.has_expired
+                    raise
+                finally:
+                    self._guard.end_handler(waits=waits)
+        except Exception as error:
+            outcome.error = error
+        # A timeout closes the connection, which _end() would mistake for an outage. No other work is lost, because a
+        # handler with a timeout never shares its transaction.
+        if not isinstance(outcome.error, HandlerTimeoutError):
+            self._guard.check(outcome.error)
+            outcome.committed = self._end(outcome.error, was_committed)
 
+    def restore_handler_options(self) -> None:
+        """Give the last handler's execution options back to the commit, which may flush its changes."""
+        if self._handler_options:
+            self._connection.execution_options(**self._handler_options)
 
-def _undo(session: Session, connection: Connection) -> bool:
-    """Undo the handler's changes in the database and the session. Return False if the savepoint no longer exists."""
-    try:
-        while (left_open := session.get_nested_transaction()) is not None:
-            left_open.rollback()
-    except DBAPIError as error:
-        if not is_missing_savepoint(error):
-            raise
-    session.expunge_all()
-    return _try(connection, "ROLLBACK TO SAVEPOINT zzol_handler")
+    def _suspend_handler_options(self) -> None:
+        """Keep the relay's statements from following the handler, for example into a tenant's database."""
+        own = self._own_options
+        current = self._connection.get_execution_options()
+        self._handler_options = {name: value for name, value in current.items() if value is not own.get(name)}
+        # SQLAlchemy can't remove an option, but treats None as unset.
+        self._connection.execution_options(**{name: own.get(name) for name in self._handler_options})
+
+    def _end(self, error: Exception | None, was_committed: Callable[[], bool]) -> bool:
+        """Release the savepoint, or roll back to it. Returns whether the handler has committed the transaction."""
+        connection = self._connection
+        if connection.invalidated:
+            raise ConnectionLostError("the connection to the database was lost while the handler ran") from error
+        if connection.closed:
+            raise RolledBackError(_ROLLED_BACK) from error
+        if not connection.in_transaction():
+            # SQLAlchemy rolls back everything if a flush fails.
+            raise error or RelayError("the handler caught the error of a flush; put that step into begin_nested()")
+        if connection.get_execution_options() is not self._own_options:
+            self._suspend_handler_options()
+        survived = _try(connection, "RELEASE SAVEPOINT zzol_handler") if error is None else self._undo()
+        if survived:
+            return False
+        if error is not None:
+            # Undo anything the handler wrote after the original transaction ended.
+            connection.exec_driver_sql("ROLLBACK")
+        if not was_committed():
+            raise RolledBackError(_ROLLED_BACK) from error
+        return True
+
+    def _undo(self) -> bool:
+        """Undo the handler's changes in the database and the session. Return False if the savepoint is gone."""
+        try:
+            while (left_open := self._session.get_nested_transaction()) is not None:
+                left_open.rollback()
+        except DBAPIError as error:
+            if not is_missing_savepoint(error):
+                raise
+        self._objects.undo_handler()
+        # They are all this handler's, because a successful handler with a callback is the last in its transaction.
+        discard_callbacks(self._session)
+        return _try(self._connection, "ROLLBACK TO SAVEPOINT zzol_handler")
 
 
 def _try(connection: Connection, statement: str) -> bool:

@@ -49,7 +49,7 @@ _IMMUTABLE = (str, bytes, int, float, type(None))
 
 
 class IncompleteRollbackError(Exception):
-    """A handler failed, and rolling back to its savepoint doesn't undo all of its effects."""
+    """Rolling back to a handler's savepoint can't separate its effects from those of the earlier handlers."""
 
 
 class _ConnectionState(NamedTuple):
@@ -60,13 +60,16 @@ class _ConnectionState(NamedTuple):
 
 
 class Sharing:
-    """Detects changes to a session and its ``connection``. Create it before the first handler runs."""
+    """Detects changes to a session and its ``connection``. Create it before the first handler runs.
 
-    def __init__(self, session: Session, connection: Connection) -> None:
+    ``base`` is the relay's own base class of the session, whose methods don't count as overrides.
+    """
+
+    def __init__(self, session: Session, connection: Connection, base: type[Session]) -> None:
         self._session = session
         self._connection = connection
         self._outer = async_session(session)
-        has_plain_class = _is_plain(session, Session) and (self._outer is None or _is_plain(self._outer, AsyncSession))
+        has_plain_class = _is_plain(session, base) and (self._outer is None or _is_plain(self._outer, AsyncSession))
         self._is_possible = has_plain_class and not self._is_listened_to()
         self._first_attributes = self._attributes()
         self._first_listeners = self._count_listeners()
@@ -129,10 +132,8 @@ class Sharing:
         """Return ``(name, id(value))`` for each attribute, since the values may not support comparison."""
         sessions = [self._session] if self._outer is None else [self._session, self._outer]
         found = [(name, id(value)) for each in sessions for name, value in vars(each).items() if name not in _INTERNAL]
-        for name, value in vars(self._connection).items():
-            if not name.startswith("_") and name != "dispatch":
-                found.append((name, id(value)))
-        return found
+        of_connection = vars(self._connection).items()
+        return found + [(name, id(value)) for name, value in of_connection if name[:1] != "_" and name != "dispatch"]
 
 
 def _events_in_use(dispatch: object, events: type) -> list[Any]:

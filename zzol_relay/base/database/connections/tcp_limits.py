@@ -58,6 +58,17 @@ def limit_permanently(connection: Any, timeout: float) -> None:
     _tighten(connection, timeout)
 
 
+def interrupt(connection: Any) -> None:
+    """Make the statement that another thread is running on a synchronous driver connection fail."""
+    if hasattr(connection, "interrupt"):
+        # SQLite has no socket.
+        connection.interrupt()
+        return
+    with suppress(OSError), _socket_of(connection) as found:
+        # Bypass SSLSocket.shutdown(), which would remove the TLS layer from under the other thread.
+        socket.SocketType.shutdown(found, socket.SHUT_RDWR)
+
+
 def _ping(do_ping: Callable[[Any], bool], connection: Any) -> bool:
     timeout = _timeout.get()
     if timeout is None:
