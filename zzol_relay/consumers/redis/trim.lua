@@ -13,6 +13,7 @@
 
 -- include entry_ids.lua
 -- include formats.lua
+-- include permissions.lua
 
 local function fields(reply)
   local found = {}
@@ -57,6 +58,8 @@ local first = redis.call('XRANGE', KEYS[1], '-', '+', 'COUNT', 1)
 if #first == 0 or not below(first[1][1], limit) then
   return {0, by_time}
 end
+require_permission('HSETNX', KEYS[2], 'trimmed_from', '')
+require_permission('HSET', KEYS[2], 'trimmed_to', '')
 local dropped = redis.call('XTRIM', KEYS[1], 'MINID', '~', limit)
 if dropped > 0 then
   local left = redis.call('XRANGE', KEYS[1], '-', '+', 'COUNT', 1)
