@@ -20,7 +20,7 @@ from collections.abc import Callable
 from contextvars import Context, copy_context
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
-import greenlet  # type: ignore[import-untyped]
+import greenlet
 
 from zzol_relay.base.private_access import require
 
