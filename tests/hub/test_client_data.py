@@ -1,7 +1,10 @@
 """What a client sends reaches the callbacks as it is, or that one command is refused."""
 
 import json
+import math
+from datetime import datetime
 
+import pydantic
 import pytest
 
 from tests.support.hub import TOKENS
@@ -103,3 +106,25 @@ async def test_a_message_that_cannot_be_answered_ends_the_connection(serve, mess
     peer = await (await serve(rpc=lambda *call: None)).peer()
     await peer.websocket.send(message)
     assert await peer.closed() == CloseCode.BAD_REQUEST
+
+
+class Purchase(pydantic.BaseModel):
+    made: datetime
+
+
+async def test_a_value_that_no_client_could_have_sent_is_the_servers_error(serve):
+    naive = datetime(2027, 1, 1)
+    cycle: list[object] = []
+    cycle.append(cycle)
+    values = [naive, Purchase(made=naive), object(), math.nan, 10**400, "\ud83d", {(1, 2): 3}, {1: 1, "1": 1}, cycle]
+
+    async def rpc(client, method, index):
+        if method == "publish":
+            await server.relay.publish("room:A", "bought", {"value": values[index]})
+        return Purchase(made=naive)
+
+    server = await serve(rpc=rpc)
+    peer = await server.peer()
+    errors = [await peer.ask("rpc", method="publish", data=index) for index in range(len(values))]
+    errors.append(await peer.ask("rpc", method="reply"))
+    assert [(error["code"], error["temporary"]) for error in errors] == [(100, False)] * len(errors)

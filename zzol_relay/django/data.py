@@ -12,6 +12,7 @@ from django.db.models import Model, QuerySet
 
 from zzol_relay.base.errors import InvalidEventError
 from zzol_relay.base.events.data import JsonText, decode_data, encode_data
+from zzol_relay.base.events.unencodable import unencodable
 
 
 class _Encoder(DjangoJSONEncoder):
@@ -21,9 +22,9 @@ class _Encoder(DjangoJSONEncoder):
         except TypeError:
             pass
         if isinstance(o, Model):
-            raise InvalidEventError("data", f"the model {type(o).__name__} is not JSON; send a dict of its fields")
+            raise unencodable(f"the model {type(o).__name__} is not JSON; send a dict of its fields")
         if isinstance(o, QuerySet):
-            raise InvalidEventError("data", "a QuerySet is not JSON; send list(queryset.values(...))")
+            raise unencodable("a QuerySet is not JSON; send list(queryset.values(...))")
         if dataclasses.is_dataclass(o) and not isinstance(o, type):
             return {each.name: getattr(o, each.name) for each in dataclasses.fields(o) if not each.name.startswith("_")}
         # Fall back to the relay's own encoder. Skip the size limit, which is applied to the whole payload later.
@@ -41,5 +42,7 @@ def to_json_values(data: Any) -> Any:
         return json.loads(_encode(data))
     except InvalidEventError:
         raise
-    except (TypeError, ValueError, RecursionError) as error:
+    except (TypeError, ValueError) as error:
+        raise unencodable(f"not JSON: {error}") from None
+    except RecursionError as error:
         raise InvalidEventError("data", f"not JSON: {error}") from None

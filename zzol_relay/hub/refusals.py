@@ -17,6 +17,7 @@ import time
 from typing import NamedTuple
 
 from zzol_relay.base.errors import BrokerError, InvalidEventError, PayloadTooLargeError, PublishUncertainError
+from zzol_relay.base.events.unencodable import is_unencodable
 from zzol_relay.hub.auth.tokens import LEEWAY, TokenError, TokenExpiredError
 from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError, UnavailableError, shortened_reason, try_again
 
@@ -57,8 +58,9 @@ def answer_to(command: str, error: BaseException, *, may_have_acted: bool) -> Re
             return RefusedError(f"permission denied: {error}")
         case PublishUncertainError() if command in INPUTS:
             return RefusedError("it is unknown whether the event was published", ErrorCode.INTERNAL)
-        case InvalidEventError(field="data") if command in INPUTS:
-            # The error is permanent, because the same data would fail again.
+        case InvalidEventError(field="data") if command in INPUTS and not is_unencodable(error):
+            # The client's data may be too large, too deep or invalid for its model. It would fail again, so the error
+            # is permanent.
             code = ErrorCode.LIMIT_EXCEEDED if isinstance(error, PayloadTooLargeError) else ErrorCode.BAD_REQUEST
             return RefusedError("this data cannot be published", code)
         case TimeoutError() if may_have_acted:

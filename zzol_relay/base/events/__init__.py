@@ -1,7 +1,7 @@
 """Events and their encoding as stream entries. Start with ``event``.
 
 - ``event``: the ``Event`` class and its validation.
-- ``data`` and ``pydantic_models``: JSON encoding and decoding of payloads.
+- ``data``, ``pydantic_models`` and ``unencodable``: JSON encoding and decoding of payloads.
 - ``event_defaults``: IDs and timestamps for new events.
 - ``direct_fields``: entry fields that only direct events have, such as the sender (see ``client_info``).
 - ``inbound_event``: an event as read from a stream.

@@ -27,6 +27,7 @@ import orjson
 
 from zzol_relay.base.errors import InvalidEventError, PayloadTooLargeError
 from zzol_relay.base.events.pydantic_models import dump_model, is_model
+from zzol_relay.base.events.unencodable import unencodable
 
 _MAX_DEPTH = 254
 """The deepest nesting that orjson can encode."""
@@ -172,7 +173,7 @@ def encode_data(data: object, limit: int) -> bytes:
             _check_readable(encoded)
         # orjson encodes NaN and infinities as null, so the slow search is needed only if the output contains null.
         elif b"null" in encoded and _has_non_finite(data):
-            raise InvalidEventError("data", _NOT_FINITE)
+            raise unencodable(_NOT_FINITE)
     if len(encoded) > limit:
         raise PayloadTooLargeError(len(encoded), limit)
     return encoded
@@ -200,15 +201,15 @@ def _check_depth(text: bytes) -> None:
 def _encode_other(value: object) -> object:
     if isinstance(value, datetime):
         if value.utcoffset() is None:
-            raise InvalidEventError("data", f"the datetime {value.isoformat()} has no time zone")
+            raise unencodable(f"the datetime {value.isoformat()} has no time zone")
         return value.isoformat()
     if is_model(value):
         return dump_model(value)
     if isinstance(value, Decimal):
         if not value.is_finite():
-            raise InvalidEventError("data", _NOT_FINITE)
+            raise unencodable(_NOT_FINITE)
         return str(value)
-    raise InvalidEventError("data", f"a value of type {type(value).__name__} is not JSON")
+    raise unencodable(f"a value of type {type(value).__name__} is not JSON")
 
 
 def _encode_converted(data: object, error: BaseException) -> bytes:
@@ -224,8 +225,22 @@ def _encode_converted(data: object, error: BaseException) -> bytes:
     if isinstance(error.__cause__, InvalidEventError):
         raise error.__cause__ from None
     if "Recursion limit" in str(error) or isinstance(error, RecursionError):
-        raise InvalidEventError("data", f"not JSON: {error}. {_CYCLE_ADVICE}") from None
-    raise InvalidEventError("data", f"not JSON: {error}") from None
+        reason = f"not JSON: {error}. {_CYCLE_ADVICE}"
+        if _is_endless(data):
+            raise unencodable(reason) from None
+        # A client's data can exceed the nesting limit once the application has wrapped it.
+        raise InvalidEventError("data", reason) from None
+    raise unencodable(f"not JSON: {error}") from None
+
+
+def _is_endless(data: object) -> bool:
+    """Return whether the data has a cycle, or is nested far deeper than a client's data may be."""
+    try:
+        with suppress(InvalidEventError):
+            _converted(data)
+    except RecursionError:
+        return True
+    return False
 
 
 def _converted(value: object) -> object:
@@ -233,7 +248,7 @@ def _converted(value: object) -> object:
         return _converted(value.value)
     if isinstance(value, int) and not isinstance(value, bool):
         if abs(value) >= _TOO_LARGE:
-            raise InvalidEventError("data", "a number is over 1.8e308")
+            raise unencodable("a number is over 1.8e308")
         return orjson.Fragment(int.__repr__(value))
     if is_model(value):
         return _converted(dump_model(value))
@@ -244,7 +259,7 @@ def _converted(value: object) -> object:
     if isinstance(value, dict):
         converted = dict(zip(map(key_as_text, value), map(_converted, value.values()), strict=True))
         if len(converted) < len(value):
-            raise InvalidEventError("data", 'two keys of a dict are the same key in JSON, as 1 and "1" are; keep one')
+            raise unencodable('two keys of a dict are the same key in JSON, as 1 and "1" are; keep one')
         return converted
     if isinstance(value, list) or type(value) is tuple:
         return list(map(_converted, value))
@@ -256,13 +271,13 @@ def key_as_text(key: object) -> str:
     if isinstance(key, str):
         return str.__str__(key)
     if isinstance(key, float) and not math.isfinite(key):
-        raise InvalidEventError("data", _NOT_FINITE)
+        raise unencodable(_NOT_FINITE)
     if isinstance(key, int) and abs(key) >= _TOO_LARGE:
-        raise InvalidEventError("data", "a number is over 1.8e308")
+        raise unencodable("a number is over 1.8e308")
     if key is None or isinstance(key, int | float):
         return json.dumps(key)
     kind = type(key).__name__
-    raise InvalidEventError("data", f"not JSON: Dict key must be str or a number; convert the key of type {kind}")
+    raise unencodable(f"not JSON: Dict key must be str or a number; convert the key of type {kind}")
 
 
 def _has_non_finite(value: object) -> bool:

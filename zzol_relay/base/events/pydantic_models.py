@@ -12,7 +12,7 @@ from collections import deque
 from datetime import datetime
 from typing import Any
 
-from zzol_relay.base.errors import InvalidEventError
+from zzol_relay.base.events.unencodable import unencodable
 
 _COLLECTIONS = (list, tuple, set, frozenset, deque)
 
@@ -41,7 +41,7 @@ def dump_model(model: Any, **options: Any) -> object:
         # Disable Pydantic's warnings, which would leak field values into logs.
         written = model.model_dump(mode="json", warnings=False, **options)
     except (ValueError, TypeError) as error:
-        raise InvalidEventError("data", f"the model {type(model).__name__} is not JSON: {error}") from None
+        raise unencodable(f"the model {type(model).__name__} is not JSON: {error}") from None
     try:
         original = model.model_dump(warnings=False, **options)
     except (ValueError, TypeError):
@@ -78,9 +78,9 @@ def _check(original: Any, written: object) -> None:
             _check(*pair)
     elif isinstance(written, str):
         if isinstance(original, datetime) and original.utcoffset() is None and written == original.isoformat():
-            raise InvalidEventError("data", f"the datetime {written} has no time zone")
+            raise unencodable(f"the datetime {written} has no time zone")
     elif isinstance(number := original if written is None else written, float) and not math.isfinite(number):
-        raise InvalidEventError("data", "NaN and infinities are not JSON")
+        raise unencodable("NaN and infinities are not JSON")
 
 
 def _check_loaded(value: Any) -> None:
@@ -94,7 +94,7 @@ def _check_loaded(value: Any) -> None:
         names = [name for name, field in type(value).model_fields.items() if not field.exclude]
         if "_sa_instance_state" in own and (missing := [name for name in names if name not in own]):
             what = f"{type(value).__name__} has no value for {', '.join(missing)}"
-            raise InvalidEventError("data", f"{what}; after a commit or a flush, call session.refresh() on it first")
+            raise unencodable(f"{what}; after a commit or a flush, call session.refresh() on it first")
         value = [own.get(name) for name in names]
     if isinstance(value, (dict, *_COLLECTIONS)):
         for each in value.values() if isinstance(value, dict) else value:
