@@ -2,14 +2,17 @@
 
 import json
 import math
-from datetime import datetime
+from datetime import UTC, datetime
+from decimal import Decimal
 
+import orjson
 import pydantic
 import pytest
 
 from tests.support.hub import TOKENS
 from tests.support.waiting import until
 from tests.support.wire import Wire
+from zzol_relay.hub import Snapshot
 from zzol_relay.hub.wire.codes import CloseCode
 
 BOTH = pytest.mark.parametrize("binary", [False, True], ids=["json", "protobuf"])
@@ -128,3 +131,34 @@ async def test_a_value_that_no_client_could_have_sent_is_the_servers_error(serve
     errors = [await peer.ask("rpc", method="publish", data=index) for index in range(len(values))]
     errors.append(await peer.ask("rpc", method="reply"))
     assert [(error["code"], error["temporary"]) for error in errors] == [(100, False)] * len(errors)
+
+
+async def test_values_that_work_as_event_data_work_in_snapshots_replies_and_sends(serve):
+    def subclass(base):
+        return type("Subclass", (base,), {})
+
+    # Each pair is a value and what clients receive.
+    pairs = [
+        (subclass(str)("ann"), "ann"),
+        (subclass(int)(7), 7),
+        (subclass(Decimal)("1.50"), "1.50"),
+        (subclass(datetime)(2027, 1, 1, tzinfo=UTC), "2027-01-01T00:00:00+00:00"),
+        (orjson.Fragment(b'{"a":\n1}'), {"a": 1}),
+        ({True: 1, None: 2, subclass(int)(3): 3, subclass(float)(0.5): 4}, {"true": 1, "null": 2, "3": 3, "0.5": 4}),
+        # These are encoded differently as event data, or not at all.
+        (datetime(2027, 1, 1, tzinfo=UTC), "2027-01-01T00:00:00Z"),
+        ({1}, [1]),
+        (math.nan, None),
+    ]
+    values = [value for value, _ in pairs]
+    expected = [received for _, received in pairs]
+    server = await serve(snapshot=lambda member: Snapshot(values), rpc=lambda *call: values)
+    peer = await server.peer()
+    assert (await peer.subscribe("A")).get("data") == expected
+    assert await peer.ask("rpc", method="read") == {"data": expected}
+    server.hub.send("room:A", values)
+    server.hub.members("room:A")[0].send(values)
+    await peer.has(expected, expected)
+    for unsupported in (object(), orjson.Fragment(b"{")):
+        with pytest.raises(TypeError, match="unsupported"):
+            server.hub.send("room:A", unsupported)

@@ -15,6 +15,7 @@ import itertools
 import json
 import math
 import re
+import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -26,7 +27,7 @@ import msgspec
 import orjson
 
 from zzol_relay.base.errors import InvalidEventError, PayloadTooLargeError
-from zzol_relay.base.events.pydantic_models import dump_model, is_model
+from zzol_relay.base.events.pydantic_models import dump_model, encode_model, is_model
 from zzol_relay.base.events.unencodable import unencodable
 
 _MAX_DEPTH = 254
@@ -177,6 +178,27 @@ def encode_data(data: object, limit: int) -> bytes:
     if len(encoded) > limit:
         raise PayloadTooLargeError(len(encoded), limit)
     return encoded
+
+
+def encode_like_event_data(value: object) -> object:
+    """Convert a value that msgspec can't encode but ``encode_data`` can, as msgspec's ``enc_hook``.
+
+    Raise ``TypeError`` for any other value, as msgspec would. msgspec also calls the hook for dict keys, which can't be
+    ``Raw``, so strings and numbers are converted to their base types.
+    """
+    if value is None or isinstance(value, bool):
+        # msgspec rejects these only as keys.
+        return key_as_text(value)
+    if isinstance(value, str):
+        return str.__str__(value)
+    if isinstance(value, int):
+        return int.__int__(value)
+    if isinstance(value, float):
+        return float.__float__(value)
+    if not is_model(value):
+        with suppress(InvalidEventError):
+            return msgspec.Raw(encode_data(value, sys.maxsize))
+    return encode_model(value)
 
 
 def _check_readable(text: bytes) -> None:

@@ -21,12 +21,13 @@ from typing import Any, NamedTuple
 import msgspec
 
 from zzol_relay.base.events.client_info import ClientInfo
-from zzol_relay.base.events.pydantic_models import encode_model
+from zzol_relay.base.events.data import encode_like_event_data
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.async_client import Command
 from zzol_relay.base.redis.keys import shard_of, stream_key
 from zzol_relay.base.redis.scripts import read_script
 
+_encode = msgspec.json.Encoder(enc_hook=encode_like_event_data).encode
 _log = get_logger("zzol_relay.hub")
 
 MemberKey = tuple[str, str]
@@ -183,7 +184,7 @@ class MemberTable:
                 self._sent.discard(member_key)
             else:
                 self._sent.add(member_key)
-            encoded = msgspec.json.encode(_fields_of(info)) if info else b""
+            encoded = _encode(_fields_of(info)) if info else b""
             changes += " ".join(member_key), encoded, int(self._changed.pop(member_key))
         return changes
 
@@ -274,7 +275,7 @@ def _fields_of(info: ClientInfo) -> dict[str, Any]:
     fields = msgspec.structs.asdict(info)
     for name in ("conn_info", "chan_info"):
         try:
-            fields[name] = msgspec.Raw(msgspec.json.encode(fields[name], enc_hook=encode_model))
+            fields[name] = msgspec.Raw(_encode(fields[name]))
         except Exception as error:  # A model's serializer may raise anything.
             fields[name] = None
             _log.warning(
@@ -287,7 +288,7 @@ def _fields_of(info: ClientInfo) -> dict[str, Any]:
 def _encode_transient(info: ClientInfo, left_at: float) -> bytes:
     """Encode a transient client's info, with the delay of its announcements. Earlier releases ignore that field."""
     late = {"late_ms": int((time.monotonic() - left_at) * 1000)}
-    return msgspec.json.encode(_fields_of(info) | late)
+    return _encode(_fields_of(info) | late)
 
 
 def _script(

@@ -9,13 +9,13 @@ from typing import Annotated, Any, Protocol
 import msgspec
 from msgspec import Meta, Raw, Struct
 
-from zzol_relay.base.events.pydantic_models import encode_model
+from zzol_relay.base.events.data import encode_like_event_data
 
 Reply = dict[str, Any]
 """A message to a client, using the protocol's field names. Application data is embedded as ``Raw`` JSON."""
 
 _Offset = Annotated[int, Meta(ge=0, lt=1 << 53)]
-_encode = msgspec.json.Encoder(enc_hook=encode_model).encode
+_encode = msgspec.json.Encoder(enc_hook=encode_like_event_data).encode
 # Extracts a command's ID and request name without parsing the request body. SDKs put the ID before or after the body.
 _OUTLINE = re.compile(
     rb'\s*\{\s*(?:"id"\s*:\s*(?P<before>\d{1,10})\s*,\s*)?"(?P<name>\w+)"\s*:\s*\{'
