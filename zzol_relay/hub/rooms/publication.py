@@ -97,8 +97,9 @@ class Publication(msgspec.Struct, gc=False):
         return msgspec.Raw(self.data)
 
     def as_reply(self, protobuf: bool = False, user: str = "") -> Reply:
-        reply = {"data": self.data_for(protobuf, user), "offset": self.offset, "tags": self.tags}
-        return reply if self.info is None else reply | {"info": self.info}
+        # Copy the dicts, because ``Hub.history`` hands the reply to the application, which may change it.
+        reply = {"data": self.data_for(protobuf, user), "offset": self.offset, "tags": {**self.tags}}
+        return reply if self.info is None else reply | {"info": {**self.info}}
 
 
 def publication_of(data: Any, binary: bool | None) -> Publication:
