@@ -1,7 +1,9 @@
 """Many shards over one connection, and subscriptions that read only some of them."""
 
 import asyncio
+import contextlib
 import random
+import sys
 from collections.abc import Sequence
 from typing import Any, cast
 
@@ -206,3 +208,26 @@ async def test_a_cluster_behind_a_plain_url_gets_a_connection_for_each_shard(sub
             client.client_kill_filter(_type="normal", skipme=True)
             pauses = [failure.retry_in for failure in await facts.until(LoopFailed, count=32)]
     assert 0.1 < max(pauses) - min(pauses) < 1
+
+
+async def test_starting_and_stopping_cost_the_same_however_many_subscriptions_run(on_demand, heard):
+    reading, feed = on_demand()
+
+    async def calls_to_start_and_stop() -> int:
+        calls = []
+        previous = sys.getprofile()
+        sys.setprofile(lambda frame, event, argument: calls.append(event))
+        try:
+            await reading.start()
+            await reading.stop()
+        finally:
+            sys.setprofile(previous)
+        return len(calls)
+
+    counts = []
+    async with contextlib.AsyncExitStack() as stack:
+        for more in (10, 300):
+            for _ in range(more):
+                await stack.enter_async_context(Subscription(feed, [heard], on_demand=True))
+            counts.append(await calls_to_start_and_stop())
+    assert counts[1] < counts[0] + 100

@@ -52,6 +52,7 @@ def is_suspected_loss(loss: Loss) -> bool:
 class _Follower(NamedTuple):
     follow: Callable[[], None]
     on_demand: bool
+    origin: LoopOrigin
 
 
 class Feed:
@@ -66,8 +67,6 @@ class Feed:
         self.observe = observe
         self.readers = readers or LiveReaders(settings)
         self.shards: dict[str, LiveShard] = {}
-        self.subscriptions: tuple[Subscription, ...] = ()
-        """The running subscriptions. They receive entries in the order in which they were started."""
         self.loop: asyncio.AbstractEventLoop | None = None
         """The event loop that the subscriptions run on."""
         self.has_projection = False
@@ -76,16 +75,23 @@ class Feed:
         self._recent = RecentEvents()
         self._holds: Counter[str] = Counter()
         self._followers: dict[Subscription, _Follower] = {}
+        """The running subscriptions. They receive entries in the order in which they were started."""
+        self._by_origin: dict[LoopOrigin, set[Subscription]] = {}
+        """The same subscriptions by event loop, so that starting one checks each loop instead of each subscription."""
 
     def join(self, subscription: Subscription, *, follow: Callable[[], None], on_demand: bool) -> None:
         """Start passing entries and losses to ``subscription``, and call ``follow`` after each resharding."""
-        self.subscriptions += (subscription,)
-        self._followers[subscription] = _Follower(follow, on_demand)
+        origin = self._current_origin()
+        self._by_origin.setdefault(origin, set()).add(subscription)
+        self._followers[subscription] = _Follower(follow, on_demand, origin)
 
     def leave(self, subscription: Subscription) -> None:
         """Undo ``join``."""
-        self.subscriptions = tuple(kept for kept in self.subscriptions if kept is not subscription)
-        del self._followers[subscription]
+        origin = self._followers.pop(subscription).origin
+        on_same_loop = self._by_origin[origin]
+        on_same_loop.remove(subscription)
+        if not on_same_loop:
+            del self._by_origin[origin]
 
     def reshard(self, shards: int) -> None:
         """Switch to a new number of shards. Thread-safe."""
@@ -123,7 +129,12 @@ class Feed:
 
     def has_resumable_subscription(self) -> bool:
         """Return whether a parent process left a subscription on an event loop that this process can still run."""
-        return any(each._origin is not None and each._origin.is_resumable for each in self.subscriptions)
+        return any(origin.is_resumable for origin in tuple(self._by_origin))
+
+    def has_subscription_on_other_loop(self) -> bool:
+        """Return whether a subscription was started on an event loop other than the running one."""
+        loop = asyncio.get_running_loop()
+        return any(origin.loop is not loop for origin in tuple(self._by_origin))
 
     def forget_dead(self) -> bool:
         """Drop the shards and subscriptions of closed event loops and parent processes. Return True if there were any.
@@ -131,7 +142,10 @@ class Feed:
         The subscriptions are marked as stopped and can be restarted.
         """
         dead = {shard for shard in tuple(self.shards.values()) if self.readers.forget_if_dead(shard)}
-        abandoned = [each for each in self.subscriptions if each._is_cut_off(dead)]
+        if not dead and not any(origin.is_gone for origin in tuple(self._by_origin)):
+            return False
+        followers = self._followers.copy()
+        abandoned = [each for each, follower in followers.items() if each._is_cut_off(dead, follower.origin)]
         if not dead and not abandoned:
             return False
         for subscription in abandoned:
@@ -144,6 +158,14 @@ class Feed:
             self._recent = RecentEvents()
         return True
 
+    def _current_origin(self) -> LoopOrigin:
+        """Return the origin that the subscriptions on the running event loop share."""
+        loop = asyncio.get_running_loop()
+        for origin in tuple(self._by_origin):
+            if origin.loop is loop and not origin.is_inherited:
+                return origin
+        return LoopOrigin()
+
     def _apply_reshard(self) -> None:
         # The first subscription to open a shard decides where reading starts. Notify on-demand subscriptions last,
         # because they would open new shards at the end, and the others need the earlier entries too.
@@ -153,11 +175,11 @@ class Feed:
             self.readers.check_soon(shard)
 
     def _report(self, loss: Loss) -> None:
-        for subscription in self.subscriptions:
+        for subscription in tuple(self._followers):
             subscription.lost(loss)
 
     def _distribute(self, key: str, entries: Sequence[Entry]) -> None:
-        for subscription in self.subscriptions:
+        for subscription in tuple(self._followers):
             subscription.deliver(key, entries)
 
 
@@ -212,7 +234,6 @@ class Subscription:
         self._min_positions: dict[str, str] = {}
         self._started = False
         self._started_at = 0.0
-        self._origin: LoopOrigin | None = None
 
     def add(self, listener: Listener) -> None:
         """Add a listener, which receives every entry delivered from now on."""
@@ -292,7 +313,6 @@ class Subscription:
         """
         self._feed.forget_dead()
         if not self._started:
-            self._origin = LoopOrigin()
             self._warn_of_other_loops()
             self._started = True
             self._started_at = time.monotonic()
@@ -326,19 +346,18 @@ class Subscription:
                 await self._feed.readers.wait_closed()
 
     def _warn_of_other_loops(self) -> None:
-        loop = asyncio.get_running_loop()
-        if any(each._origin and each._origin.loop is not loop for each in self._feed.subscriptions):
+        if self._feed.has_subscription_on_other_loop():
             _log.warning(
                 "this relay already reads the stream on another event loop, so listeners may run in that loop's thread"
                 " and stop when it closes; make one relay per loop",
                 extra={"stream": self.stream},
             )
 
-    def _is_cut_off(self, dead: set[LiveShard]) -> bool:
+    def _is_cut_off(self, dead: set[LiveShard], origin: LoopOrigin) -> bool:
         """Return whether one of the subscription's shards is ``dead``, or it has none and its event loop is gone."""
         if self._open:
             return not dead.isdisjoint(self._open.values())
-        return self._origin is not None and self._origin.is_gone
+        return origin.is_gone
 
     def _abandon(self) -> None:
         """Mark the subscription as stopped without using its event loop, which is gone."""
