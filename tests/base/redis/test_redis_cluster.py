@@ -21,14 +21,16 @@ from tests.support.timeouts import relaxed_settings
 from tests.support.waiting import until, wait_until
 from zzol_relay import BrokerUnavailableError, Entry, Event, Stream
 from zzol_relay.base.errors import BrokerError
+from zzol_relay.base.events.client_info import ClientInfo
 from zzol_relay.base.redis.connections.async_client import AsyncClient
-from zzol_relay.base.redis.connections.cluster import Servers
+from zzol_relay.base.redis.connections.cluster import Servers, slot_of
 from zzol_relay.base.redis.connections.node_clients import NodeClients
 from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.cli.check import check_servers as check
 from zzol_relay.direct.redis.guard import Guards
 from zzol_relay.embedded import RedisServer, free_port
 from zzol_relay.hub.redis.history import HistoryReader
+from zzol_relay.hub.redis.member_table import MemberTable, PresenceLayout
 from zzol_relay.metrics import Metrics
 from zzol_relay.operations.redis.diagnostics import Inspector
 
@@ -351,3 +353,27 @@ def test_check_reports_the_worst_node(database_url, cluster, options):
         client.config_set("maxmemory-policy", "noeviction")
     told = [finding for finding in findings.values() if finding.verdict == "fail" and str(node.port) in finding.found]
     assert [finding.found for finding in told] == [f"127.0.0.1:{node.port}: allkeys-lru"]
+
+
+@pytest.mark.extended
+def test_a_channel_is_unlisted_if_its_last_member_leaves_while_the_slot_moves(cluster, prefix):
+    layout = PresenceLayout("room", 1)
+    table = MemberTable(layout.table(prefix, "room:A"), "hub", layout, announces=False)
+    slot = slot_of(table.key)
+    other = next(node for node in cluster.nodes[:3] if node is not cluster.owner(table.key))
+    with redis.Redis.from_url(other.url) as target, redis.Redis.from_url(cluster.owner(table.key).url) as client:
+        table.put(("c1", "room:A"), ClientInfo(user="ann", client="c1"), announce=False)
+        client.execute_command(*table.write(10)[0])
+        assert client.zrange(f"{table.key}:channels", 0, -1) == [b"room:A"]
+        table.put(("c1", "room:A"), None, announce=False)
+        client.execute_command("CLUSTER", "SETSLOT", slot, "MIGRATING", target.execute_command("CLUSTER", "MYID"))
+        try:
+            # The script ends at the first key that doesn't exist.
+            with contextlib.suppress(redis.ResponseError):
+                client.execute_command(*table.write(10)[0])
+        finally:
+            client.execute_command("CLUSTER", "SETSLOT", slot, "STABLE")
+        stored: Any = client.execute_command(*table.own_members())
+        table.queue_resync(list(itertools.chain(*stored.items())))
+        client.execute_command(*table.write(10)[0])
+        assert client.zrange(f"{table.key}:channels", 0, -1) == []

@@ -28,18 +28,27 @@ local function change(owner, place, info, announce)
   local client, channel = string.match(place, '^(%S+) (.+)$')
   local members = alive .. ':channel:' .. channel
   local before = redis.call('HGET', members, client)
-  if info == '' then
-    redis.call('HDEL', members, client)
-    redis.call('HDEL', alive .. ':hub:' .. owner, place)
-  else
-    redis.call('HSET', alive .. ':hub:' .. owner, place, ARGV[5])
-    redis.call('HSET', members, client, info)
-  end
   local count = redis.call('HLEN', members)
+  if before then
+    count = count - 1
+  end
+  -- While a cluster slot is moving, the script ends at the first key that doesn't exist, even if the script itself has
+  -- just emptied that key. So update the count before removing a member, and keep the place in the hub's hash during
+  -- the whole change, which lets the hub's next resync finish it.
+  if info ~= '' then
+    redis.call('HSET', alive .. ':hub:' .. owner, place, ARGV[5])
+    count = count + 1
+  end
   if count == 0 then
     redis.call('ZREM', alive .. ':channels', channel)
   else
     redis.call('ZADD', alive .. ':channels', count, channel)
+  end
+  if info == '' then
+    redis.call('HDEL', members, client)
+    redis.call('HDEL', alive .. ':hub:' .. owner, place)
+  else
+    redis.call('HSET', members, client, info)
   end
   local what = (before and info == '' and 'leave') or (not before and info ~= '' and 'join')
   if what and announce == '1' then
