@@ -1,5 +1,6 @@
 """The private servers of ``zzol_relay.embedded``."""
 
+import gc
 import os
 import signal
 import socket
@@ -7,6 +8,7 @@ import subprocess
 import sys
 import threading
 import time
+import weakref
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -379,3 +381,24 @@ def test_redis_with_unusual_directives_survives_a_restart_but_not_a_kill(config)
         server.kill()
         server.start()
         assert client.get("key") is None
+
+
+def test_a_server_is_garbage_collected_only_after_it_has_stopped():
+    server = RedisServer().start()
+    url, directory, reference = server.url, server.directory, weakref.ref(server)
+    del server
+    gc.collect()
+    with redis.Redis.from_url(url) as client:
+        assert client.ping()
+    server = reference()
+    assert server is not None
+    server.stop(keep_data=True)
+    del server
+    gc.collect()
+    assert not directory.exists()
+
+
+def test_a_temporary_sqlite_database_outlives_its_object():
+    url = start_database("sqlite").url
+    gc.collect()
+    assert query(url, "SELECT 1") == [(1,)]

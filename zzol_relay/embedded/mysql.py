@@ -314,6 +314,8 @@ class StartedDatabase:
         # Use a finalizer so that the directory is deleted at exit even if stop() is never called.
         owner = os.getpid()
         self._delete = temporary_directory and weakref.finalize(self, _delete_if_owner, temporary_directory, owner)
+        if self._delete:
+            _temporary_databases.add(self)
 
     def stop(self) -> None:
         """Stop the server and delete temporary files. Safe to call twice."""
@@ -321,12 +323,17 @@ class StartedDatabase:
             self.server.stop()
         if self._delete:
             self._delete()
+        _temporary_databases.discard(self)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exc_info: object) -> None:
         self.stop()
+
+
+_temporary_databases: set[StartedDatabase] = set()
+"""The SQLite databases in use. A caller may keep only the URL, and garbage collection would delete the file."""
 
 
 def _delete_if_owner(directory: str, owner: int) -> None:

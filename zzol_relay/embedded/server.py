@@ -19,6 +19,9 @@ from zzol_relay.embedded.process import HOST, ChildProcess, Watchdog, free_port,
 
 _STOP_TIMEOUT_SECONDS = 20.0
 
+_started: dict[int, Server] = {}
+"""The started servers by ``id()``. A caller may keep only the URL, and garbage collection would stop the server."""
+
 
 class _Resources:
     """A server's process and temporary directory.
@@ -126,6 +129,7 @@ class Server(ABC):
                 self.stop()
             raise
         self._port_may_change = False
+        _started[id(self)] = self
         return self
 
     def stop(self, *, keep_data: bool = False) -> None:
@@ -137,12 +141,14 @@ class Server(ABC):
             self.resume()
             self._save()
         self._resources.end_process(_STOP_TIMEOUT_SECONDS)
+        _started.pop(id(self), None)
         if not keep_data:
             self._resources.delete_directory()
 
     def kill(self) -> None:
         """Kill the server with SIGKILL, keeping its files for the next ``start()``."""
         self._resources.end_process()
+        _started.pop(id(self), None)
 
     def restart(self, *, empty: bool = False) -> None:
         """Restart the server, keeping its data unless ``empty`` is true."""
