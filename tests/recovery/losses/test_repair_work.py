@@ -151,3 +151,16 @@ def test_the_sizes_of_a_stream_leave_out_no_row(engine, make_relay, monkeypatch,
     counts, sizes = zip(*repair.RepairStore(database).sizes("a", now - timedelta(hours=3), now), strict=True)
     assert 30 <= sum(counts) < 100
     assert sum(sizes) == 7 * sum(counts)
+
+
+@ON_ONE_DATABASE
+def test_a_search_reads_each_row_once_if_it_scans_for_a_later_stream(engine, make_relay, monkeypatch):
+    """A row that is read twice counts twice against ``restore_bytes``."""
+    monkeypatch.setattr(stream_rows, "_PROBE_OFFSETS", (10, 40))
+    database = make_relay(engine, [], worker=False, start=False)._process.database
+    add_published(engine, "quiet", 5, hours=1)
+    add_published(engine, "busy", 20, hours=1)
+    now = database.now()
+    starts = {"quiet": now - timedelta(hours=3), "busy": now - timedelta(hours=2)}
+    ids = [row.id for page in VerificationStore(database).published_in(starts, now) for row in page]
+    assert len(ids) == len(set(ids)) == 25

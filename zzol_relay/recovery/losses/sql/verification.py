@@ -150,18 +150,22 @@ class VerificationStore:
     ) -> Iterator[list[PublishedEntry]]:
         """Yield pages of the rows marked between each stream's start time and ``until``.
 
-        The pages may include other rows too. ``StreamRows`` keeps the cost from growing with other streams' traffic.
+        The pages may include other rows too, but no row twice. ``StreamRows`` keeps the cost from growing with other
+        streams' traffic.
         """
+        read_by_id: set[int] = set()
         for stream in sorted(starts, key=starts.__getitem__):
             start = Cursor(starts[stream])
             ids = self._stream_rows.ids_if_fewer(stream, start.at, until)
             if ids is None:
                 # This scan also covers the remaining streams, because they start later.
-                yield from self.published(start, until, size)
+                for page in self.published(start, until, size):
+                    yield [row for row in page if row.id not in read_by_id]
                 return
             for some in batched(ids, PAGE):
                 chosen = self._rows_by_id.params(ids=some)
                 yield [PublishedEntry(*fields) for fields in self._read_between(chosen, start, until)]
+            read_by_id.update(ids)
 
     def markings(self, after: Cursor, until: datetime) -> Iterator[list[Marking]]:
         """Yield the same rows as ``published``, summarized as markings. This query reads only the index."""
