@@ -525,3 +525,30 @@ def test_a_column_that_a_flushed_dataclass_row_never_set_is_not_reported(caplog)
         assert sent(create_model("Named", id=int, motto=(str | None, None)), team) == {"id": 1}
     engine.dispose()
     assert not warnings(caplog)
+
+
+@pytest.mark.parametrize(
+    ("options", "default", "is_reported"),
+    [
+        ({}, None, False),
+        ({"insert_default": 5}, 5, False),
+        ({}, 5, True),
+        ({"insert_default": 5}, None, True),
+        ({"insert_default": lambda: 5}, None, True),
+        ({"server_default": "5"}, None, True),
+        ({"primary_key": True}, None, True),
+    ],
+)
+def test_an_unset_column_of_a_new_row_is_reported_unless_handlers_get_its_value(options, default, is_reported, caplog):
+    class Base(MappedAsDataclass, DeclarativeBase):
+        pass
+
+    class Team(Base):
+        __tablename__ = "team"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        score: Mapped[int | None] = mapped_column(init=False, **options)
+
+    team = Team(id=1)
+    assert "score" not in vars(team)
+    sent(create_model("Scored", id=int, score=(int | None, default)), team)
+    assert bool(warnings_with("column is not loaded", caplog)) == is_reported

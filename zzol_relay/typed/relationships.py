@@ -125,7 +125,29 @@ def _columns_not_loaded(record: Record, row: Any) -> list[Key]:
     if state.has_identity:
         # After a flush, a column that was never set is NULL unless the flush has expired it.
         names &= state.expired_attributes
-    return [(record.cls.__name__, name) for name in names if name not in attributes and name in columns]
+    missing = [name for name in names if name not in attributes and name in columns]
+    if not state.has_identity:
+        missing = [name for name in missing if not _will_store_default(columns[name].columns[0], record.cls, name)]
+    return [(record.cls.__name__, name) for name in missing]
+
+
+def _will_store_default(column: Any, cls: type, name: str) -> bool:
+    """Return whether inserting a row without this column is sure to store the default of the field ``name``."""
+    is_expression = not hasattr(column, "server_default")
+    # The database computes an expression, and the flush may fill in a key.
+    if is_expression or column.primary_key or column.foreign_keys:
+        return False
+    if column.default is not None and column.default.is_scalar:
+        stored = column.default.arg
+    elif column.default is None and column.server_default is None and column.nullable:
+        stored = None
+    else:
+        return False
+    fields = getattr(cls, "model_fields", None) or getattr(cls, "__dataclass_fields__", {})
+    if name not in fields:
+        return False
+    default = fields[name].default
+    return type(default) is type(stored) and bool(default == stored)
 
 
 def _inner_shape(shape: Shape, kind: type[Items | Entries], key: str | int) -> Shape:
