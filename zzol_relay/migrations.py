@@ -2,7 +2,7 @@
 
 The relay's Alembic revisions and version table (``<table_prefix>alembic_version``) are separate from yours. These
 functions read their settings from the environment unless you pass ``settings`` or individual options such as
-``table_prefix`` and ``schema``.
+``table_prefix`` and ``schema``. If you pass both, they use ``settings`` and log a warning about the ignored options.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ __all__ = ["IncludeName", "include_name", "migrate", "migration_sql", "pending_r
 
 _log = get_logger("zzol_relay.database")
 
+_MISSING = object()
+
 IncludeName = Callable[[str | None, Any, Any], bool]
 """Alembic's ``include_name`` hook. It receives an object's name, type and parents, and returns False to exclude it."""
 
@@ -44,7 +46,7 @@ def migrate(
     If the legacy ``zzol_outbox_aggregate`` table exists, this converts the old tables and their Redis streams. The
     conversion requires ``redis_url`` and commits its own changes. See ``zzol_relay/compat/UPGRADING.md``.
     """
-    return _upgrade(engine, settings or Settings.load(**options))
+    return _upgrade(engine, _choose_settings(settings, options))
 
 
 def upgrade(op: Any, *, settings: Settings | None = None, **options: Any) -> tuple[str, ...]:
@@ -59,7 +61,7 @@ def upgrade(op: Any, *, settings: Settings | None = None, **options: Any) -> tup
     This does nothing if the tables are up to date, so you can add a migration like this whenever you upgrade the
     library. In Alembic's offline mode (``--sql``), it prints the SQL for all revisions.
     """
-    wanted = settings or Settings.load(**options)
+    wanted = _choose_settings(settings, options)
     context = op.get_context()
     if not context.as_sql:
         return _upgrade(context.connection, wanted)
@@ -74,7 +76,7 @@ def include_name(also: IncludeName | None = None, *, settings: Settings | None =
     ``also``, and it will be called for all other names.
     """
     warn_if_async(also=also)
-    wanted = settings or Settings.load(**options)
+    wanted = _choose_settings(settings, options)
     relay_tables = internal.relay_table_names(wanted)
 
     def include(name: str | None, kind: str, parents: Mapping[str, str | None]) -> bool:
@@ -89,7 +91,7 @@ def pending_revisions(
     engine: Engine | AsyncEngine | str, *, settings: Settings | None = None, **options: Any
 ) -> tuple[str, ...]:
     """Return the revisions that ``migrate`` would apply, oldest first."""
-    return internal.pending_revisions(engine, settings or Settings.load(**options))
+    return internal.pending_revisions(engine, _choose_settings(settings, options))
 
 
 def migration_sql(
@@ -104,7 +106,20 @@ def migration_sql(
     This doesn't connect to the database. Raises ``SchemaError`` if ``since`` isn't a revision known to this release.
     """
     dialect = backend_of(engine) if isinstance(engine, str) else engine.dialect.name
-    return internal.migration_sql(dialect, settings or Settings.load(**options), since)
+    return internal.migration_sql(dialect, _choose_settings(settings, options), since)
+
+
+def _choose_settings(settings: Settings | None, options: Mapping[str, Any]) -> Settings:
+    if not settings:
+        return Settings.load(**options)
+    ignored = [name for name, value in options.items() if getattr(settings, name, _MISSING) != value]
+    if ignored:
+        _log.warning(
+            "options passed to a migration function are ignored, because settings= overrides them. Set them in the"
+            " Settings object instead",
+            extra={"options": ", ".join(ignored)},
+        )
+    return settings
 
 
 def _upgrade(database: Engine | AsyncEngine | Connection | str, settings: Settings) -> tuple[str, ...]:
