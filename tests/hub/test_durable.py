@@ -486,6 +486,22 @@ async def test_a_snapshot_of_the_stream_gets_the_sequence_of_its_entry(on_mysql)
 # History
 
 
+@pytest.mark.parametrize("reverse", [False, True])
+async def test_the_offset_of_a_history_excludes_events_that_arrive_while_it_waits(backend, no_checks, reverse):
+    server = await backend.serve()
+    ann = await server.peer("A")
+    backend.record("a")
+    await ann.has("a")
+
+    async def wait_for_turn(channel, size):
+        backend.record("b")
+        await ann.has("a", "b")
+
+    room = server.hub._rooms.get("room:A")
+    reply = await room.history(10, None, reverse, wait_for_turn, protobuf=False, user="")
+    assert (offsets(reply), reply["offset"]) == ([1], 1)
+
+
 @pytest.mark.extended
 async def test_history_pages_through_all_that_the_outbox_has(on_mysql):
     on_mysql.record(*range(1, 601), send=False)

@@ -172,7 +172,9 @@ async def history(
     await wait_for_turn(room.channel, size)
     room.check_not_lost()
     replies = [each.as_reply(protobuf, user) for each in found]
-    return {"publications": replies, "epoch": room.epoch, "offset": log.head}
+    # Clients subscribe from this offset, so it must not cover events that arrived too late for the page.
+    offset = max([head, *[each.offset for each in found]])
+    return {"publications": replies, "epoch": room.epoch, "offset": offset}
 
 
 async def _check_history_position(room: RoomWithLog, position: int, epoch: str, *, reverse: bool) -> None:
