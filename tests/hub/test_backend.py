@@ -184,6 +184,28 @@ async def test_offset_0_without_a_state_gives_what_the_history_rule_allows(site,
 
 
 @pytest.mark.extended
+async def test_direct_events_during_the_call_follow_the_state_on_a_durable_stream(
+    site, start, sqlite_engine, make_relay, redis_client
+):
+    async def slow_state(request):
+        add(redis_client, "A", "during")
+        await ann.has("before", "during")
+        return {"result": {"data": "state"}}
+
+    streams = [Stream(name="room", shards=2, durable=True)]
+    async with make_relay(sqlite_engine, streams, start=False, mode="polling", worker=False) as relay:
+        relay.run_once()
+        served = await start("subscribe", relay=relay)
+        ann = await served.peer("A")
+        add(redis_client, "A", "before")
+        await ann.has("before")
+        site.answers["subscribe"] = slow_state
+        bob = await served.peer("A", user="bob")
+        add(redis_client, "A", "after")
+        await bob.has("during", "after")
+
+
+@pytest.mark.extended
 async def test_a_durable_stream_gives_exactly_what_follows_the_state(
     site, start, sqlite_engine, make_relay, redis_client
 ):

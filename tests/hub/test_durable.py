@@ -13,13 +13,14 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
 from loadtest.harness.proxy import TcpProxy
-from tests.support.hub import TOKENS, add, key
+from tests.support.hub import NEIGHBOUR, TOKENS, add, key
 from tests.support.outbox import column, execute
 from tests.support.waiting import until
 from tests.support.wire import Wire
 from zzol_relay import BrokerUnavailableError, Event, Stream
 from zzol_relay.hub import Forward, NotRecoverableError, RefusedError, Rules, Snapshot, hub
 from zzol_relay.hub.durable import streams as durable_streams
+from zzol_relay.hub.rooms.shard import HubShard
 from zzol_relay.hub.sql.channel_log import ChannelLog
 
 STREAMS = [Stream(name="room", shards=2, durable=True, retention=0), Stream(name="chat")]
@@ -481,6 +482,104 @@ async def test_a_snapshot_of_the_stream_gets_the_sequence_of_its_entry(on_mysql)
         peer = await server.peer()
         assert (await peer.subscribe(data=entry_id))["offset"] == position
         await peer.has(*range(position + 1, 13))
+
+
+async def test_direct_events_during_a_snapshot_follow_it_in_order(backend, no_checks):
+    async def snapshot(member):
+        if member.user == "ann":
+            return None
+        taken = await server.relay.snapshot(member.channel, lambda session: "state")
+        await backend.relay.publish("room:A", "t", "first")
+        backend.record("second")
+        await backend.relay.publish("room:A", "t", "third")
+        await ann.has("first", "second", "third")
+        return taken
+
+    server = await backend.serve(snapshot=snapshot)
+    ann = await server.peer("A")
+    bob = await server.peer("A", user="bob")
+    backend.record("live")
+    await bob.has("first", "second", "third", "live")
+    # They still can't be recovered.
+    assert data_of(await server.hub.history("room:A", 9)) == ["second", "live"]
+
+
+@pytest.mark.extended
+async def test_a_snapshot_hides_the_numbered_direct_events_that_it_includes(backend, no_checks):
+    async def snapshot(member):
+        if member.user == "ann":
+            return None
+        await backend.relay.publish(Event("room:A", "t", "included", sequence=1))
+        await backend.relay.publish(Event("room:A", "t", "later", sequence=3))
+        await ann.has("included", "later")
+        return Snapshot("state", sequence=2)
+
+    backend.record("a", "b")
+    server = await backend.serve(snapshot=snapshot)
+    ann = await server.peer("A")
+    bob = await server.peer("A", user="bob")
+    await bob.has("later")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("ahead_ms", "expected"), [(2, ["new"]), (3_600_000, ["included", "new"])])
+async def test_a_snapshot_that_is_ahead_of_the_hub_hides_direct_events_unless_its_id_is_implausible(
+    backend, redis_client, no_checks, ahead_ms, expected
+):
+    (first,) = add(redis_client, "A", "first")
+    ms = int(first.partition("-")[0])
+    server = await backend.serve(snapshot=lambda member: Snapshot("state", f"{ms + ahead_ms}-0"))
+    ann = await server.peer("A")
+    for later_ms, data in ((2, '"included"'), (3, '"new"')):
+        redis_client.xadd(key("A"), {"type": "t", "subject": "room:A", "data": data}, id=f"{ms + later_ms}-0")
+    await ann.has(*expected)
+
+
+@pytest.mark.extended
+async def test_a_snapshot_after_a_failed_recovery_is_followed_by_direct_events_that_the_hub_reads_late(
+    backend, redis_client, no_checks
+):
+    server = await backend.serve(snapshot=lambda member: Snapshot("state"))
+    ann = await server.peer("A")
+    (first,) = add(redis_client, "A", "first")
+    await ann.has("first")
+    await asyncio.sleep(0.05)
+    bob = await server.peer()
+    assert (await bob.subscribe(recover=True, offset=1, epoch="db-other"))["data"] == "state"
+    redis_client.xadd(key("A"), {"type": "t", "subject": "room:A", "data": '"older"'}, id=first.replace("-", "-1"))
+    await bob.has("older")
+
+
+@pytest.mark.extended
+async def test_an_old_snapshot_searches_redis_only_if_needed_and_joins_if_that_fails(
+    backend, redis_client, no_checks, monkeypatch
+):
+    searches = []
+
+    async def unavailable(shard, room, after, until, *, partial):
+        searches.append(after)
+        raise BrokerUnavailableError("Redis is down")
+
+    monkeypatch.setattr(HubShard, "history", unavailable)
+    server = await backend.serve(snapshot=lambda member: Snapshot("state", member.data))
+    ann = await server.peer("A")
+    first, last = add(redis_client, "A", "first", "last")
+    await ann.has("first", "last")
+    await server.has_read(*add(redis_client, NEIGHBOUR, "other"))
+    for entry_id in (last, first):
+        assert (await (await server.peer()).subscribe(data=entry_id))["data"] == "state"
+    assert searches == [first]
+
+
+@pytest.mark.extended
+async def test_too_many_direct_events_after_a_snapshot_do_not_prevent_the_join(backend, redis_client, no_checks):
+    ids = add(redis_client, "A", *[f"{number:01000}" for number in range(200)])
+    server = await backend.serve(snapshot=lambda member: Snapshot("state", ids[0]), max_buffered=131_072, max_data=2000)
+    ann = await server.peer("A")
+    add(redis_client, "A", "200")
+    await until(lambda: "200" in ann.data)
+    assert 1 < len(ann.data) < 200
+    assert list(map(int, ann.data)) == list(range(201 - len(ann.data), 201))
 
 
 # History

@@ -115,17 +115,18 @@ class Membership:
                 raise RefusedError("permission denied")
         try:
             async with self._rooms.visit(member.channel, request.epoch) as room:
-                backend_state = None
-                if subscribe_rule == "backend" and not member.by_server:
-                    backend_state = await self._backend.subscribe(room, member, request)
-                joining = Joining(
-                    member=member,
-                    request=request,
-                    backend_state=backend_state,
-                    snapshot=None if self._callbacks.snapshot is None else self._snapshot,
-                    wait_for_turn=functools.partial(self._wait_for_turn, member),
-                )
-                await self._join(room, joining, send_reply)
+                with room.expecting(member):
+                    backend_state = None
+                    if subscribe_rule == "backend" and not member.by_server:
+                        backend_state = await self._backend.subscribe(room, member, request)
+                    joining = Joining(
+                        member=member,
+                        request=request,
+                        backend_state=backend_state,
+                        snapshot=None if self._callbacks.snapshot is None else self._snapshot,
+                        wait_for_turn=functools.partial(self._wait_for_turn, member),
+                    )
+                    await self._join(room, joining, send_reply)
         finally:
             if not member.subscribed:
                 member.end()

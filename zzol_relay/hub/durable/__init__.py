@@ -2,7 +2,8 @@
 
 Members receive every recorded event once and in order, even if Redis fails; Redis only speeds up delivery. A client's
 offset is the sequence number of its last event, and its epoch is the stream's epoch in the database. Direct events are
-only delivered live. ``docs/clients/recovery.md`` describes the behavior that users see.
+only delivered live, or right after a joining client's state. ``docs/clients/recovery.md`` describes the behavior that
+users see.
 
 Member states
 -------------
@@ -66,6 +67,7 @@ Modules
 - ``foreign`` refuses channels that this comparison shows to be recorded by another database.
 - ``room`` delivers new entries and catches up the members that are behind.
 - ``recovery`` determines where a client starts, or why it can't recover. ``hub.rooms`` explains how to add a reason.
+- ``direct`` finds the direct events that a joining client's state lacks.
 - ``log`` serves pages of a channel's events from memory or from the outbox.
 - ``log_reader`` batches the requests of all rooms into a few queries. The SQL is in ``hub/sql/channel_log.py``.
 - Outside this package, ``hub.rooms.rooms`` creates and removes rooms, ``base/deployment/sql/durable_streams.py`` stores

@@ -11,25 +11,35 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Coroutine, Sequence
-from contextlib import suppress
-from typing import Any
+from collections.abc import Collection, Coroutine, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError
+from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.events.event import MAX_SEQUENCE
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.entry import Entry, previous_sequence, source_of
 from zzol_relay.base.telemetry import HubDelivered
 from zzol_relay.hub.client import Member, pushes_for
 from zzol_relay.hub.durable import recovery as durable_recovery
+from zzol_relay.hub.durable.direct import (
+    MAX_LAG_SECONDS,
+    Arrivals,
+    DirectEvent,
+    interleave,
+    is_included,
+    newest_that_fit,
+)
 from zzol_relay.hub.durable.log import LogPage, RoomLog
 from zzol_relay.hub.rooms.positions import Moment
 from zzol_relay.hub.rooms.publication import Publication
 from zzol_relay.hub.rooms.replay_buffer import ReplayBuffer
 from zzol_relay.hub.rooms.room import Room, RoomContext, WaitForTurn
 from zzol_relay.hub.rooms.shard import HubShard
+from zzol_relay.hub.rooms.snapshot import RecordedSnapshot
 from zzol_relay.hub.rooms.start import How, Joining, Start
 from zzol_relay.hub.sql.channel_log import End
 from zzol_relay.hub.wire.codes import RefusedError, UnsubscribeCode, try_again
@@ -41,10 +51,20 @@ LIVE_GRACE_SECONDS = 0.25
 """How long a room waits for a committed event to arrive through Redis before reading it from the outbox."""
 _RETRY_SECONDS = 0.5
 _CATCH_UP_POLL_SECONDS = 0.02
-_MAX_LAG_SECONDS = 10.0
-"""If an entry seems to predate the latest resubscription by more than this, assume the Redis clock was set back."""
 _ENTRY_OVERHEAD_BYTES = 512
 """The approximate memory used by an entry in addition to its data."""
+
+
+class _FirstState(NamedTuple):
+    """The reply data for a client that isn't recovering, and the events that it includes."""
+
+    content: Reply
+    sequence: int
+    """The last recorded event."""
+    entry_id: str = ""
+    """The last entry, or '' if the client gets no state."""
+    number: int = 0
+    """The last sequence number among direct events."""
 
 
 class DurableRoom(Room):
@@ -75,6 +95,11 @@ class DurableRoom(Room):
         self._behind: dict[Member, asyncio.Task[None]] = {}
         self._resumed_at: dict[Member, float] = {}
         self._last_resumed_at = -math.inf
+        self._arrivals: dict[Member, Arrivals] = {}
+        # The room has delivered no direct event after this entry ID, so a newer state needs no search in Redis.
+        self._no_direct_after = shard.position
+        # Each new member's ``Start.direct_until``, kept until the room delivers a later direct event.
+        self._direct_until: dict[Member, str] = {}
         # Entries not yet confirmed as recorded or direct, and the direct events queued behind them to preserve order.
         self._unverified: list[Entry] = []
         self._unverified_bytes_left = context.limits.max_buffered
@@ -94,18 +119,25 @@ class DurableRoom(Room):
     def leave(self, member: Member) -> None:
         super().leave(member)
         self._resumed_at.pop(member, None)
+        self._direct_until.pop(member, None)
         task = self._behind.pop(member, None)
         if task:
             task.cancel()
 
     def on_loss(self) -> None:
-        """Ignore Redis data loss, because the recorded events are still in the outbox."""
+        """Forget entry IDs, which Redis may reuse. The room stays, because the outbox has the recorded events."""
+        self._forget_entry_ids()
 
     def move_to(self, shard: HubShard) -> None:
         self.shard.ref_count -= 1
         self.shard = shard
         shard.ref_count += 1
         self.head_entry = ""
+        self._forget_entry_ids()
+
+    def _forget_entry_ids(self) -> None:
+        self._direct_until.clear()
+        self._no_direct_after = ""
 
     # Joining
 
@@ -119,6 +151,15 @@ class DurableRoom(Room):
     def offset(self) -> int:
         return self.log.head
 
+    @contextmanager
+    def expecting(self, member: Member) -> Iterator[None]:
+        """Collect the direct events that arrive while the member is joining."""
+        self._arrivals[member] = Arrivals(self._no_direct_after or self.shard.position)
+        try:
+            yield
+        finally:
+            del self._arrivals[member]
+
     async def start_for(self, joining: Joining) -> Start:
         request = joining.request
         how: How = "fresh"
@@ -128,15 +169,23 @@ class DurableRoom(Room):
                 return await self._recovered_start(joining, missed)
             how = missed
         joining.check_can_do_without_recovery()
-        content, position = await self._first_state(joining)
-        await joining.wait_for_turn(len(content.get("data", b"")))
+        state = await self._first_state(joining)
+        if state.entry_id:
+            return await self._start_after_state(joining, state, how)
+        await joining.wait_for_turn(0)
         self.check_not_lost()
-        return Start(epoch=self.epoch, offset=position, recovered=False, how=how, content=content, sequence=position)
+        return Start(
+            epoch=self.epoch, offset=state.sequence, recovered=False, how=how, content={}, sequence=state.sequence
+        )
 
     def join(self, joining: Joining, start: Start) -> None:
         member = joining.member
         self.follow(member, start.sequence)
-        if joining.request.recover:
+        if start.following:
+            self._observe(HubDelivered(self.shard.stream, 0, len(start.following)))
+        if start.direct_until:
+            self._direct_until[member] = start.direct_until
+        elif joining.request.recover:
             # Note the time so that older direct events can be skipped. The client may already have received them from a
             # hub that was further ahead in the stream.
             self._last_resumed_at = time.monotonic()
@@ -160,28 +209,56 @@ class DurableRoom(Room):
             sequence=page.until,
         )
 
-    async def _first_state(self, joining: Joining) -> tuple[Reply, int]:
-        """Return the reply data for a client that isn't recovering, and the last sequence number it includes."""
-        if joining.backend_state is not None and not joining.loads_own_state:
-            return joining.backend_state.reply_fields, await durable_recovery.position_of_backend_state(
-                self, joining.backend_state
-            )
+    async def _start_after_state(self, joining: Joining, state: _FirstState, how: How) -> Start:
+        """Build a ``Start`` containing the client's state, and the direct events that the state lacks."""
+        arrivals = self._arrivals[joining.member]
+        await arrivals.extend_back(self.shard, self.key, state.entry_id)
+        state_size = len(state.content.get("data", b""))
+        direct_size = sum([each.publication.size for each in arrivals.after(state.entry_id, state.number)])
+        await joining.wait_for_turn(state_size + min(direct_size, self.log.max_size))
+        self.check_not_lost()
+        space = self.log.max_size - state_size
+        direct = newest_that_fit(arrivals.after(state.entry_id, state.number), space, self.shard.stream)
+        space -= sum([each.publication.size for each in direct])
+        # Send the recorded events along, so that direct events don't overtake them. Leave a large backlog to the
+        # catch-up task, which waits for the client: a connecting client may be joining many other rooms too.
+        page = self.log.in_memory(state.sequence)
+        if page is None or page.size > space // 4:
+            page = LogPage(state.sequence)
+        return Start(
+            epoch=self.epoch,
+            offset=state.sequence,
+            recovered=False,
+            how=how,
+            content=state.content,
+            following=interleave(page.publications, direct),
+            sequence=page.until,
+            direct_until=max(state.entry_id, arrivals.start or "0-0", key=entry_order),
+        )
+
+    async def _first_state(self, joining: Joining) -> _FirstState:
+        backend_state = joining.backend_state
+        if backend_state is not None and not joining.loads_own_state:
+            position = await durable_recovery.position_of_backend_state(self, backend_state)
+            return _FirstState(backend_state.reply_fields, position, backend_state.at_request.entry or "0-0")
         asked = self.moment()
         snapshot = await joining.take_snapshot()
         if snapshot is not None:
             data = joining.as_data(snapshot)
-            return data, await durable_recovery.position_of(self, snapshot, asked)
+            position = await durable_recovery.position_of(self, snapshot, asked)
+            number = 0 if isinstance(snapshot, RecordedSnapshot) else int(snapshot.sequence or 0)
+            return _FirstState(data, position, snapshot.id or asked.entry or "0-0", number)
         if joining.from_the_start:
-            return {}, await durable_recovery.oldest_position(self)
+            return _FirstState({}, await durable_recovery.oldest_position(self))
         if joining.directive_from_start:
-            return {}, await durable_recovery.oldest_position(self, by_directive=True)
+            return _FirstState({}, await durable_recovery.oldest_position(self, by_directive=True))
         head = self.log.head
         if joining.has_directive_position:
             request = joining.request
             since = await durable_recovery.missed_since(self, request.offset, request.epoch, by_directive=True)
             if isinstance(since, LogPage):
-                return {}, request.offset
-        return {}, head
+                return _FirstState({}, request.offset)
+        return _FirstState({}, head)
 
     # History
 
@@ -319,16 +396,23 @@ class DurableRoom(Room):
                 if direct is None or not direct.data:
                     continue
                 direct = replace(direct, id="0-0", sequence=None, former="", repeat=False)
+                self._no_direct_after = entry.id
+                if self._arrivals:
+                    self._collect(DirectEvent(entry.id, log.head, sequence, direct))
+                skipped = self._members_that_have(entry.id) if self._direct_until else ()
                 if self._resumed_at:
                     # Don't send a direct event to members that resumed after it was added to Redis.
                     added_at = self.shard.latest_add_time(entry.id)
-                    predates_a_resume = 0 < self._last_resumed_at - added_at < _MAX_LAG_SECONDS
+                    predates_a_resume = 0 < self._last_resumed_at - added_at < MAX_LAG_SECONDS
                     if predates_a_resume:
-                        self._publish(publications)
-                        publications = []
-                        self._publish_older(direct, added_at)
-                        continue
-                publications.append(direct)
+                        resumed = [member for member, at in self._resumed_at.items() if at > added_at]
+                        skipped = {*skipped, *resumed}
+                if skipped:
+                    self._publish(publications)
+                    publications = []
+                    self._publish_except(direct, skipped)
+                else:
+                    publications.append(direct)
             elif sequence > log.head:
                 publication = log.render(entry, sequence)
                 unrecoverable = publication is not None and not publication.data
@@ -348,8 +432,19 @@ class DurableRoom(Room):
         if publications:
             self._observe(HubDelivered(self.shard.stream, len(publications), self.publish(publications)))
 
-    def _publish_older(self, direct: Publication, added_at: float) -> None:
-        members = [member for member in self.members if self._resumed_at.get(member, -math.inf) <= added_at]
+    def _collect(self, event: DirectEvent) -> None:
+        for arrivals in self._arrivals.values():
+            arrivals.events.append(event)
+
+    def _members_that_have(self, entry_id: str) -> Collection[Member]:
+        """Return the members whose initial state includes a new direct event, and stop tracking the others."""
+        self._direct_until = {
+            member: until for member, until in self._direct_until.items() if is_included(entry_id, until)
+        }
+        return self._direct_until.keys()
+
+    def _publish_except(self, direct: Publication, skipped: Collection[Member]) -> None:
+        members = [member for member in self.members if member not in skipped]
         write = self.writer(len(members), direct.size)
         for member in members:
             write(member.client, pushes_for(member, [direct]))

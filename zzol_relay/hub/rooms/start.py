@@ -105,3 +105,5 @@ class Start:
     sequence: int
     """The member already has the recorded events up to this sequence number."""
     state: StateOrigin = StateOrigin.OWN
+    direct_until: str = ""
+    """In a durable room, the member already has the direct events up to this entry ID. Empty if it got no state."""
