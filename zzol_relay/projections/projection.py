@@ -129,7 +129,7 @@ class Projection(Mapping[str, S]):
             apply=self._apply_safely,
             type=self._type,
             timers=self._timers_of,
-            in_use=definition.in_use,
+            in_use=None if definition.in_use is None else functools.partial(self._is_in_use, definition.in_use),
             awaited_keys=self._awaited_keys,
             changed=self._changed,
             loaded=self._loaded,
@@ -488,6 +488,14 @@ class Projection(Mapping[str, S]):
                 extra={"projection": self.name, "channel": entry.channel, "error": violation},
             )
         return after, outcome
+
+    def _is_in_use(self, in_use: Callable[[str], bool], key: str) -> bool:
+        try:
+            return bool(in_use(key))
+        except CALLBACK_ERRORS as error:
+            # Don't fail the shard's round, which also renews the lease on its timers and saves its states.
+            self._failed("in_use raised; the channel counts as in use", error)
+            return True
 
     def _timers_of(self, state: S | None) -> tuple[Timer, ...]:
         try:

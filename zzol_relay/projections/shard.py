@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import functools
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -22,7 +21,6 @@ import msgspec
 
 from zzol_relay.base.background.loops import LoopHealth
 from zzol_relay.base.background.tasks import LoopLocal, wait_for_event
-from zzol_relay.base.background.user_code import call_contained
 from zzol_relay.base.errors import BrokerUnavailableError, ConfigurationError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.log import get_logger
@@ -282,7 +280,7 @@ class ProjectionShard(Generic[S]):
         expired = [key for key, at in self.last_used.items() if now - at > _LINGER_SECONDS]
         awaited = self._context.awaited_keys() if expired else ()
         for key in expired:
-            if key in awaited or call_contained(functools.partial(in_use, key)):
+            if key in awaited or in_use(key):
                 self.last_used[key] = now
             else:
                 del self.last_used[key]
