@@ -188,7 +188,13 @@ async def after_snapshot(room: RoomWithPast, snapshot: Snapshot, position: str, 
         missed = missed._replace(publications=_filter_repaired_by_id(missed.publications, after, position))
     missed = _filter_and_check_size(missed._replace(sequence=sequence, state=state), max_bytes)
     if missed.how == "far":
-        _log.warning("a snapshot is too far behind its stream", extra={"stream": room.shard.stream, "id": after})
+        fix = (
+            "keep the state up to date; for a quiet channel, set Snapshot.id to the last entry read from the whole"
+            " shard instead of the channel's own last entry, or omit it if a listener in this process keeps the state"
+        )
+        _log.warning(
+            "a snapshot is too far behind its stream", extra={"stream": room.shard.stream, "id": after, "fix": fix}
+        )
     if not missed.complete:
         raise try_again(STATE_IS_BEHIND)
     return missed

@@ -32,10 +32,15 @@ class Snapshot:
 
     Args:
         data: The state. The client receives it first, followed by every later event.
-        id: The ID of the last entry reflected in the state. The state must include every entry in the shard up to this
-            one, and none after it. Defaults to the last entry this process had read when the hub called your callback.
+        id: The ID of the last entry that was read from the channel's shard when the state was current, whichever
+            channel that entry belongs to. The state must include the channel's events up to this entry, and none after
+            it. Don't pass a quiet channel's own last entry: the hub searches the shard from this ID, and on a
+            non-durable stream it refuses the client if that exceeds ``Limits.history_entries``. Defaults to the last
+            entry this process had read when the hub called your callback.
         sequence: The sequence number up to which the state also includes all recorded events. Pass it whenever you know
-            it, even if it is 0. Without it, clients may need new snapshots when Redis data loss is repaired.
+            it, even if it is 0. Without it, clients may need new snapshots when Redis data loss is repaired. Without
+            ``id``, 0 doesn't mean that the state has no events, because the default ``id`` still applies. State from a
+            cache, which may be out of date, must therefore pass ``id`` too.
 
     Raises:
         ValueError: ``id`` is not a valid entry ID.
