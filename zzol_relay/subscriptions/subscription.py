@@ -394,7 +394,8 @@ class Subscription:
         name = key if self._by_shard else self.stream
         for listener in self._listeners:
             try:
-                listener(name, entries)
+                # Every reader in the process shares this batch, so give each listener a list that it may change.
+                listener(name, [*entries])
             except CALLBACK_ERRORS as error:
                 self._count(error)
                 _log.error(
