@@ -140,7 +140,7 @@ def renamed(code, name):
 
 def test_a_change_reaches_the_client_and_the_webhook(backend):
     code, names = backend.add_room(), [' 민수 "🎲" \\ ', ""]
-    token = backend.request("GET", f"/rooms/{code}/token", headers={"X-User": "ann"}).text
+    token = backend.request("GET", f"/rooms/{code.upper()}/token", headers={"X-User": "ann"}).text
     with backend.server.client(token, f"room:{code}") as client:
         assert client.ask("subscribe", channel="room:other")["error"]["message"] == "permission denied"
         for name in names:

@@ -229,9 +229,9 @@ async def test_fastapi_server(page, run_program, engine, relay_tables):
     await asyncio.to_thread(answers, server, port)
     execute(engine, "CREATE TABLE goal (room VARCHAR(8))")
     request(port, "/rooms/ABCD/goals")
-    client = await join(port, "/ws", request(port, "/rooms/ABCD/token")[1])
+    client = await join(port, "/ws", request(port, "/rooms/abcd/token")[1])
     assert (await client.subscribe_retrying("ABCD"))["data"] == {"goals": 1}
-    request(port, "/rooms/ABCD/goals")
+    request(port, "/rooms/Abcd/goals")
     await client.has({"goals": 1})
     server.kill(signal.SIGTERM)
     assert await client.closed() == 3001

@@ -22,6 +22,7 @@ def end_session(error):
 
 @app.post("/rooms/<code>")
 def create_room(code):
+    code = code.upper()  # MySQL ignores case, but channel names don't.
     sessions.execute(text("INSERT INTO room (code) VALUES (:code)"), {"code": code})
     event = relay.record(sessions, f"room:{code}", "created", {"code": code})
     sessions.commit()
@@ -31,7 +32,7 @@ def create_room(code):
 @app.post("/rooms/<code>/taps")
 def tap(code):
     try:
-        return {"entry": relay.publish_sync(f"room:{code}", "tap")}, 202
+        return {"entry": relay.publish_sync(f"room:{code.upper()}", "tap")}, 202
     except BrokerError:
         return {}, 503
 

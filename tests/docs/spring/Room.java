@@ -8,6 +8,10 @@ public class Room {
     @Id String code;
     String name;
 
+    public String getCode() {
+        return code;
+    }
+
     public void setName(String name) {
         this.name = name;
     }
