@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import functools
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
@@ -33,6 +34,9 @@ from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError, try_ag
 from zzol_relay.hub.wire.protocol import Reply, Request
 
 _log = get_logger("zzol_relay.hub")
+
+_MAX_NESTED_UNSUBSCRIBES = 50
+"""How deep ``unsubscribe`` callbacks may nest. Each level takes at least five of Python's 1,000 stack frames."""
 
 
 class MemberListener(Protocol):
@@ -70,6 +74,9 @@ class Membership:
         """Joins in progress, by channel. Removing a member makes its join fail with a temporary error."""
         self._anonymous_members: dict[str, set[Member]] = {}
         """Members whose connection is anonymous, keyed by the user ID in their subscription token."""
+        self._unsubscribe_depth = 0
+        self._postponed_unsubscribes: deque[Member] = deque()
+        """Members that have left, but whose ``unsubscribe`` callback would have nested too deeply."""
 
     @property
     def awaits_callbacks(self) -> bool:
@@ -150,12 +157,27 @@ class Membership:
             self._rooms.leave(member)
             self._changed(member)
             self._observe(HubUnsubscribed(member.channel.partition(":")[0]))
-        if self._callbacks.unsubscribe is not None:
-            try:
-                self._callbacks.unsubscribe(member)
-            except CALLBACK_ERRORS:
-                _log.exception("the callback unsubscribe failed")
-                self._observe(HubRefused("internal"))
+        if self._callbacks.unsubscribe is None:
+            return
+        # A callback that removes the room's other members would recurse once per member. Beyond the limit, run the
+        # callbacks one after another instead, as soon as the innermost one has returned.
+        if self._unsubscribe_depth >= _MAX_NESTED_UNSUBSCRIBES:
+            self._postponed_unsubscribes.append(member)
+            return
+        self._call_unsubscribe(member)
+        while self._postponed_unsubscribes:
+            self._call_unsubscribe(self._postponed_unsubscribes.popleft())
+
+    def _call_unsubscribe(self, member: Member) -> None:
+        assert self._callbacks.unsubscribe is not None
+        self._unsubscribe_depth += 1
+        try:
+            self._callbacks.unsubscribe(member)
+        except CALLBACK_ERRORS:
+            _log.exception("the callback unsubscribe failed")
+            self._observe(HubRefused("internal"))
+        finally:
+            self._unsubscribe_depth -= 1
 
     def refreshed(self, member: Member) -> None:
         """Apply a member's new token, which may assign a user ID to a previously anonymous member."""
