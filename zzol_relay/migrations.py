@@ -40,6 +40,8 @@ def migrate(
     must commit it yourself. With an ``AsyncConnection``, use ``await connection.run_sync(migrate)``. Raises
     ``SchemaError`` after waiting 60 seconds for another process to finish migrating.
 
+    If you pass ``settings``, other options are ignored with a warning.
+
     On MySQL and MariaDB, call this first in its transaction. Applying a revision commits any earlier work, and an
     earlier query's snapshot would hide another process's migration.
 
