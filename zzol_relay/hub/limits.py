@@ -103,7 +103,10 @@ class Limits:
     error 106 and retry.
     """
     room_connections: int = 2_000
-    """Maximum number of members per channel on this hub. Additional clients receive error 106 and retry."""
+    """Maximum number of members per channel on this hub. Additional clients receive error 106 and retry. A half-open
+    connection counts until the hub closes it, so a player who switches networks may be kept out of a full channel for
+    up to ``ping_interval`` plus ``ping_timeout``. Leave room for a second connection per player.
+    """
     user_connections: int = 20
     """Maximum number of connections per user in one channel. Beyond that, the oldest is closed with code 3504."""
     handshake_timeout: float = 10.0
