@@ -301,7 +301,7 @@ async def test_effects_commit_once_or_not_at_all(driver, style, own_transaction,
 @pytest.mark.extended
 @pytest.mark.parametrize("driver", ["asyncmy", "aiomysql", "pymysql", SYNC_DRIVERS[1]])
 async def test_a_statement_that_does_not_end_costs_only_its_connection(driver, shop, engine):
-    blocked = text("SELECT GET_LOCK(DATABASE(), 600)")
+    blocked = text("SELECT GET_LOCK(DATABASE(), 60)")
 
     def is_blocked():
         return column(engine, "SELECT 1 FROM information_schema.PROCESSLIST WHERE INFO LIKE 'SELECT GET_LOCK%'")
@@ -382,6 +382,7 @@ async def test_a_kept_session_reads_but_writes_only_in_an_explicit_transaction(d
     kept = []
 
     def handle(session, event):
+        events.listen(session, "before_commit", lambda session: None)
         kept.append(session)
         write(session, event)
 
@@ -395,13 +396,14 @@ async def test_a_kept_session_reads_but_writes_only_in_an_explicit_transaction(d
                 late_write(shop.relay, session)
             assert session.scalar(COUNT) == 1
             session.close()
-        with session.begin():
-            session.add(Effect(number=2))
+        for number in (2, 3):
+            with session.begin():
+                session.add(Effect(number=number))
 
     async with shop.consuming(handle_async if driver in ASYNC_DRIVERS else handle, [1]):
         await shop.done()
         await greenlet_spawn(use_later)
-    assert shop.effects.of("A") == [1, 2]
+    assert shop.effects.of("A") == [1, 2, 3]
     assert column(shop.effects.engine, "SELECT COUNT(*) FROM zzol_outbox_event") == [0]
     assert caplog.text.count(REFUSED) == 1
     await shop.assert_pool_works()
@@ -436,12 +438,15 @@ async def test_a_handler_cannot_write_through_the_session_of_one_that_is_still_r
 
     async def handle(session, event):
         first = kept.setdefault("session", session)
-        if first is session:
+        if event.key == "B":
+            kept["read"] = await first.scalar(COUNT)
+            try:
+                await first.execute(WRITE, row(1))
+            finally:
+                is_trying.set()
+        elif first is session:
             add_numbers(redis_client, "B", [1])
             await is_trying.wait()
-        else:
-            is_trying.set()
-            await first.execute(WRITE, row(1))
 
     relay = shop.make(on=shop.engine, consumer_concurrency=2)
     relay.consumer("billing", stream="orders", max_attempts=1)(handle)
@@ -449,13 +454,80 @@ async def test_a_handler_cannot_write_through_the_session_of_one_that_is_still_r
     async with relay:
         await is_trying.wait()
         await shop.done()
-    assert (shop.effects.count(), len(shop.dead_letters())) == (0, 1)
+    assert (shop.effects.count(), kept["read"]) == (0, 0)
+    assert ["has ended" in error for error in shop.dead_letters()] == [True]
+
+
+@ON_ONE_DATABASE
+async def test_a_change_to_an_object_of_an_earlier_session_is_a_dead_letter(shop, engine):
+    kept = {}
+
+    def handle(session, event):
+        kept.setdefault("session", session).get(Effect, 1).number += 1
+
+    execute(engine, "INSERT INTO effect VALUES (1, 'A', 0)")
+    await shop.consume(handle, [1, 2], own_transaction=True)
+    kept["session"].close()
+    assert shop.effects.of("A") == [1]
+    assert ["has ended" in error for error in shop.dead_letters()] == [True]
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("driver", ["asyncmy"])
+@pytest.mark.parametrize("listener_fails", [False, True])
+async def test_a_handlers_task_may_run_until_its_listeners_have_ended(driver, listener_fails, shop):
+    async def handle(session, event):
+        is_committing = asyncio.Event()
+
+        async def save_later():
+            await is_committing.wait()
+            await save(session, 1)
+
+        def listener(session):
+            is_committing.set()
+            await_only(service(lambda: 1 / 0) if listener_fails else saving)
+
+        saving = shop.start(save_later())
+        events.listen(session.sync_session, "before_commit", listener)
+
+    await shop.consume(handle, [1])
+    assert shop.effects.count() == (0 if listener_fails else ROWS)
+    assert ["ZeroDivisionError" in error for error in shop.dead_letters()] == [True] * listener_fails
+    await shop.assert_pool_works()
+
+
+@ON_ONE_DATABASE
+async def test_an_error_that_prints_a_changed_object_keeps_its_message(shop, engine):
+    class NoFundsError(Exception):
+        def __str__(self):
+            return f"account {self.args[0].channel} has no funds"
+
+    def handle(session, event):
+        account = session.get(Effect, 1)
+        account.number -= 5
+        raise NoFundsError(account)
+
+    execute(engine, "INSERT INTO effect VALUES (1, 'ann', 0)")
+    await shop.consume(handle, [1])
+    assert ["account ann has no funds" in error for error in shop.dead_letters()] == [True]
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("driver", ["asyncmy"])
+async def test_a_timeout_of_another_task_in_the_group_uses_an_attempt(driver, shop):
+    async def handle(session, event):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(session.execute(text("DO SLEEP(0.05)")))
+            group.create_task(asyncio.wait_for(asyncio.Event().wait(), 0))
+
+    await shop.consume(handle, [1])
+    assert len(shop.dead_letters()) == 1
 
 
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("driver", ["asyncmy", "aiomysql"])
 @pytest.mark.parametrize("moment", ["during the next handler", "before the commit"])
-@pytest.mark.parametrize("statement", [COUNT, WRITE], ids=["read", "write"])
+@pytest.mark.parametrize("statement", [COUNT, WRITE, text(f"{WRITE} RETURNING id")], ids=["read", "write", "both"])
 async def test_a_task_that_wakes_up_while_its_batch_is_open(driver, moment, statement, shop, caplog):
     wake_up = asyncio.Event()
 
@@ -677,9 +749,13 @@ async def test_a_canceled_statement_that_keeps_its_locks_still_ends_in_a_dead_le
 
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("driver", ["asyncmy"])
-@pytest.mark.parametrize("reaction", ["raises", "wraps", "ignores", "goes on"])
+@pytest.mark.parametrize("reaction", ["raises", "wraps", "ignores", "goes on", "in a group"])
 async def test_a_handlers_own_timeout_uses_no_attempt_and_is_listed_with_its_cause(driver, reaction, shop, engine):
     is_slow = True
+
+    async def handle_in_group(session, event):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(handle(session, event))
 
     async def handle(session, event):
         await session.run_sync(write, event)
@@ -687,14 +763,14 @@ async def test_a_handlers_own_timeout_uses_no_attempt_and_is_listed_with_its_cau
             async with asyncio.timeout(0.01 if is_slow else None):
                 await session.execute(text("DO SLEEP(:seconds)"), {"seconds": 0.1 if is_slow else 0})
         except TimeoutError as error:
-            if reaction == "raises":
+            if reaction in ("raises", "in a group"):
                 raise
             if reaction == "wraps":
                 raise ValueError("too slow") from error
         if reaction == "goes on":
             await session.execute(COUNT)
 
-    async with shop.consuming(handle, [1], max_attempts=1):
+    async with shop.consuming(handle_in_group if reaction == "in a group" else handle, [1], max_attempts=1):
         await until(lambda: column(engine, "SELECT 1 FROM zzol_relay_failure WHERE attempts > 1"))
         (error,) = column(engine, "SELECT last_error FROM zzol_relay_failure")
         is_slow = False

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Protocol
+from typing import Any, Protocol
 
 from sqlalchemy import Connection, event
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -16,7 +16,8 @@ from zzol_relay.base.errors import RelayError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.sql.routing import Routing
 from zzol_relay.consumers.timeouts import HandlerTimeout
-from zzol_relay.consumers.transactions.guard import GuardedSession, SessionGuard
+from zzol_relay.consumers.transactions.guard import SessionGuard
+from zzol_relay.consumers.transactions.guarded_session import GuardedSession
 from zzol_relay.consumers.transactions.objects import ChangedObjects
 from zzol_relay.consumers.transactions.savepoint import HandlerOutcome, Savepoints
 from zzol_relay.consumers.transactions.sharing import Sharing
@@ -99,6 +100,8 @@ class SessionScope:
 
     def flush(self) -> None:
         self._guard.close_streams()
+        if self._guard.gate.borrowed:
+            self._guard.refuse_borrowed_changes()
         # A before_commit listener expects to find the changes in session.new and session.dirty. If there is such a
         # listener, leave the flush to the commit, which comes next.
         self.flushes_in_commit = self._sharing.listens_before_commit()
@@ -134,10 +137,19 @@ class SessionScope:
         if self.flushes_in_commit:
             # The newest of a session's own listeners runs last.
             event.listen(self._session, "before_commit", self._end_listeners)
+            # If a listener raises, SQLAlchemy rolls back at once.
+            vars(self._transaction)["rollback"] = self._roll_back_when_idle
             self._guard.reopen_for_listeners()
 
+    def _roll_back_when_idle(self, *arguments: Any, **keywords: Any) -> None:
+        del vars(self._transaction)["rollback"]
+        self._guard.end_handler(waits=True)
+        self._transaction.rollback(*arguments, **keywords)
+
     def _end_listeners(self, session: Session) -> None:
-        if not session.in_nested_transaction():
+        # The application may begin and commit transactions of its own on this session later.
+        if session.get_transaction() is self._transaction and not session.in_nested_transaction():
+            self._guard.gate.begin_flush()
             self._guard.close_streams()
             self._flush_all()
             self._guard.end_listeners()

@@ -18,6 +18,7 @@ from zzol_relay.base.reporting.masking import mask_url
 from zzol_relay.base.reporting.pydantic_errors import invalid_fields
 
 # Maximum lengths, in characters.
+_KEPT_MESSAGE = "_zzol_relay_message"
 MAX_ERROR = 500
 MAX_LOCATION = 200
 MAX_TRACEBACK = 2000
@@ -223,7 +224,12 @@ def safe_str(error: BaseException) -> str:
     try:
         return str(error).encode(errors="replace").decode()
     except Exception:
-        return "its message cannot be printed"
+        return str(vars(error).get(_KEPT_MESSAGE, "its message cannot be printed"))
+
+
+def keep_message(error: BaseException) -> None:
+    """Remember the error's message for ``safe_str``, because the objects that it prints are about to expire."""
+    vars(error)[_KEPT_MESSAGE] = safe_str(error)
 
 
 def _first_line(error: BaseException) -> str:

@@ -5,8 +5,8 @@ with the relay, and passes without any bookkeeping. Every other task or thread i
 
 | The gate is | While | A guest |
 |---|---|---|
-| open | a handler runs | passes |
-| flushing | its flush and ``before_commit`` listeners run | passes, unless a handler started it |
+| open | a handler or its ``before_commit`` listeners run | passes |
+| flushing | the relay flushes the handler's changes | passes, unless a handler started it |
 | closed | the relay runs its own statements, commits or rolls back | waits |
 | retired | the relay has closed the session | passes, one at a time |
 
@@ -27,7 +27,7 @@ import time
 import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from greenlet import getcurrent
 
@@ -57,6 +57,8 @@ class _Call:
 
     gate_id: object
     owner: object
+    borrowed: set[object]
+    """The retired sessions that the handler itself has used."""
 
 
 _started_by: ContextVar[object] = ContextVar("zzol_relay_handler_call", default=None)
@@ -69,6 +71,7 @@ class Gate:
     Attributes:
         caller: Returns the current task or thread.
         has_leftovers: Whether a guest has outlived its handler. No further handler may then share the transaction.
+        borrowed: The retired sessions of earlier transactions that this one's handlers have used.
     """
 
     def __init__(self, *, is_async: bool, max_wait: float) -> None:
@@ -79,6 +82,7 @@ class Gate:
         self.is_async = is_async
         self.state = State.CLOSED
         self.has_leftovers = False
+        self.borrowed: set[Any] = set()
         self.max_wait = max_wait
         self._id = object()
         self._latest_call: Callable[[], _Call | None] = lambda: None
@@ -94,14 +98,11 @@ class Gate:
     def call(self, handler: Callable[[T], object], event: T) -> object:
         """Open the gate and call the handler. If it succeeds, give its guests a moment to finish."""
         outer = _started_by.get()
-        call = _Call(self._id, self.owner)
+        call = _Call(self._id, self.owner, self.borrowed)
         self._latest_call = weakref.ref(call)
         _started_by.set(call)
         del call
-        with self._lock:
-            self.state = State.OPEN
-            if self._change is not None:
-                self._notify()
+        self.open()
         try:
             result = handler(event)
         finally:
@@ -109,12 +110,21 @@ class Gate:
         # Only a copy of the context can still refer to the call. It may belong to a task that hasn't had a turn yet.
         if self.is_async and self._latest_call() is not None:
             await_(asyncio.sleep(0))
+        self.begin_flush()
+        return result
+
+    def open(self) -> None:
+        with self._lock:
+            self.state = State.OPEN
+            if self._change is not None:
+                self._notify()
+
+    def begin_flush(self) -> None:
         if self._inside:
             self.has_leftovers = True
             if not self._wait_until(self._is_empty, _GRACE_SECONDS) and not self.close(waits=True):
                 raise StillInUseError
         self.state = State.FLUSHING
-        return result
 
     def close(self, *, waits: bool) -> bool:
         """Close the gate, and optionally wait for the operations in progress. Return whether they have all ended."""
@@ -166,6 +176,11 @@ class Gate:
         call = _started_by.get()
         return isinstance(call, _Call) and call.gate_id is self._id and call is not self._latest_call()
 
+    def other_handler(self) -> _Call | None:
+        """Return the call if the calling guest is itself a handler, which is running in another transaction."""
+        call = _started_by.get()
+        return call if isinstance(call, _Call) and call.owner is self.caller() else None
+
     def _admit(self, guest: object) -> bool:
         call = _started_by.get()
         if guest in self._inside or call is self._id:
@@ -173,9 +188,6 @@ class Gate:
         elif self.state is State.RETIRED:
             # All the handlers of a batch may have left a guest, and a session doesn't support concurrent use.
             is_admitted = not self._inside
-        elif isinstance(call, _Call) and call.owner is guest:
-            # A handler that is running in another transaction must not depend on this one's commit.
-            is_admitted = False
         elif self.state is State.FLUSHING:
             is_admitted = not (isinstance(call, _Call) and call.gate_id is self._id)
         else:

@@ -1,8 +1,8 @@
 """Enforce the rules for the end of a handler (see the package's design note) on a SQLAlchemy session.
 
-Operations pass through the ``gate`` at three levels. A session method holds it for a whole operation, such as a flush.
-A connection method covers code that has kept the connection. A streamed result's cursor covers the rows that are
-fetched after the statement has returned.
+Operations pass through the ``gate`` at three levels. A session method (``guarded_session``) holds it for a whole
+operation, such as a flush. A connection method covers code that has kept the connection. A result's cursor
+(``cursors``) covers the rows that are fetched after the statement has returned.
 """
 
 from __future__ import annotations
@@ -12,16 +12,15 @@ import functools
 import threading
 import weakref
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
-from sqlalchemy import Connection, CursorResult, event
+from sqlalchemy import Connection, CursorResult, TextClause
 from sqlalchemy.exc import DBAPIError, PendingRollbackError
-from sqlalchemy.orm import InstanceState, Session, SessionTransaction
+from sqlalchemy.orm import Session, SessionTransaction
 
 from zzol_relay.base.database.connections.errors import ConnectionLostError, RolledBackError, is_retryable
-from zzol_relay.base.database.connections.tcp_limits import interrupt
-from zzol_relay.base.errors import RelayError
+from zzol_relay.base.database.connections.tcp_limits import Interrupter
+from zzol_relay.consumers.transactions.cursors import GuardedCursor, StreamCursor, is_stream
 from zzol_relay.consumers.transactions.gate import Gate, State, StillInUseError
 from zzol_relay.consumers.transactions.late_use import (
     LateWrites,
@@ -32,11 +31,6 @@ from zzol_relay.consumers.transactions.late_use import (
 from zzol_relay.consumers.transactions.sharing import IncompleteRollbackError
 
 _STATEMENT_METHODS = ("execute", "scalar", "exec_driver_sql")
-_SESSION_METHODS = (
-    "execute", "scalar", "scalars", "flush", "connection", "close", "reset", "invalidate",
-    "bulk_save_objects", "bulk_insert_mappings", "bulk_update_mappings",
-)  # fmt: skip
-"""The methods through which a session reaches its connections. Others, such as ``get``, call one of these."""
 
 
 class StatementAbandonedError(ConnectionLostError):
@@ -53,10 +47,14 @@ class SessionGuard:
         self._connections: list[Connection] = []
         self._one_statement = threading.RLock()
         """Keeps two threads from mixing their statements. The asyncio drivers have such a lock of their own."""
-        self._streams: list[Callable[[], _StreamCursor | None]] = []
+        self._interrupters: dict[Connection, Interrupter] = {}
+        """One for each connection that another thread has used."""
+        self._streams: list[Callable[[], StreamCursor | None]] = []
         self._abandoned = ""
         """How the handler's own code made us close the connection, if it did."""
-        self._has_interference = False
+        self._cancellations: list[BaseException] = []
+        self._interference: type[Exception] | None = None
+        """The error that rolls back the transaction, if another handler's work has become mixed up with it."""
         self._has_met_conflict = False
         self._keeps_late_connection = False
 
@@ -71,6 +69,8 @@ class SessionGuard:
             for name in _STATEMENT_METHODS:
                 vars(connection).pop(name, None)
         self._connections.clear()
+        while self._interrupters:
+            self._interrupters.popitem()[1].close()
         self.gate.retire()
 
     # The end of a handler
@@ -82,6 +82,14 @@ class SessionGuard:
             if stream is not None:
                 with self._one_statement:
                     stream.abandon()
+
+    def refuse_borrowed_changes(self) -> None:
+        """Fail if the handler has changed objects in the session of an earlier transaction, which nobody flushes."""
+        while self.gate.borrowed:
+            session = self.gate.borrowed.pop()
+            if not has_explicit_transaction(session) and any(session.is_modified(each) for each in session.dirty):
+                session.expire_all()
+                raise self._late_writes.refusal()
 
     def end_handler(self, *, waits: bool) -> None:
         """Close the gate. Afterwards, either nothing else uses the connections, or they have been discarded."""
@@ -97,11 +105,11 @@ class SessionGuard:
 
     def check(self, error: Exception | None) -> None:
         """Raise if the handler or its guests have made the transaction unusable. ``error`` is the handler's own."""
-        if self._has_interference:
-            raise IncompleteRollbackError from error
+        if self._interference is not None:
+            raise self._interference("another handler, or a task that it started, has used this session") from error
         if not self._abandoned or not self._connections[0].invalidated:
             return
-        if error is not None and not _follows_from_waiting(error):
+        if error is not None and not _follows_from_waiting(error, self._cancellations):
             raise error
         raise StatementAbandonedError(
             f"the handler {self._abandoned}, which closed its connection and undid its changes; wait for every"
@@ -111,7 +119,7 @@ class SessionGuard:
     def reopen_for_listeners(self) -> None:
         """Admit guests again, until ``end_listeners``."""
         self._has_met_conflict = False
-        self.gate.state = State.FLUSHING
+        self.gate.open()
 
     def end_listeners(self) -> None:
         self.end_handler(waits=True)
@@ -129,7 +137,8 @@ class SessionGuard:
                 connection.invalidate()
                 continue
             # A driver's connection can't be closed while another thread is using it, so make that thread fail first.
-            interrupt(connection.connection.dbapi_connection)
+            if connection in self._interrupters:
+                self._interrupters[connection].interrupt()
             is_locked = self._one_statement.acquire(timeout=self.gate.max_wait)
             try:
                 connection.invalidate()
@@ -157,7 +166,7 @@ class SessionGuard:
                 raise self._late_writes.refusal()
             return
         # Don't wait, because add() isn't a coroutine.
-        self._as_guest(caller, self._note_interference, waits=False)
+        self._as_guest(caller, self._note_write, waits=False)
 
     def on_begin(self, connection: Connection) -> None:
         if self.gate.state is not State.RETIRED:
@@ -179,6 +188,8 @@ class SessionGuard:
 
     def _run_late(self, operation: Callable[[], Any]) -> Any:
         """Run an operation on the closed session, and return its connection to the pool if nobody needs it."""
+        if (call := self.gate.other_handler()) is not None:
+            call.borrowed.add(self._live_session())
         try:
             result = operation()
         except Exception:
@@ -208,27 +219,35 @@ class SessionGuard:
         If an earlier handler started the guest, it may be finishing that handler's work, or the running handler may
         have asked it for help. The only way to find out is to run the events again, each with a session of its own.
         """
-        self._has_interference |= self.gate.is_from_earlier_handler()
+        if self.gate.is_from_earlier_handler():
+            self._interference = IncompleteRollbackError
+
+    def _note_write(self) -> None:
+        if self.gate.other_handler() is not None:
+            # That handler's event must not depend on this transaction's commit.
+            self._interference = RolledBackError
+            raise self._late_writes.refusal()
+        self._note_interference()
 
     # Connections
 
     def _watch(self, connection: Connection) -> None:
         if connection not in self._connections:
             self._connections.append(connection)
-            self._intercept(connection, self._send)
+            self._intercept(connection, functools.partial(self._send, connection))
 
     def _intercept(self, connection: Connection, send: Callable[..., Any]) -> None:
         for name in _STATEMENT_METHODS:
             vars(connection)[name] = functools.partial(send, getattr(connection, name))
 
-    def _send(self, send: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+    def _send(self, connection: Connection, send: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Run a statement or a fetch on one of the transaction's connections."""
         gate = self.gate
         caller = gate.caller()
         is_guest = caller is not gate.owner
         # A guest doesn't wait here: by the time the gate opens again, its connection may be back in the pool.
         if is_guest and not gate.enter(caller, waits=False):
-            raise self._late_writes.refusal()
+            raise self._late_writes.refusal(is_logged=not _is_query(arguments))
         try:
             if is_guest and any(_is_open(each()) for each in self._streams):
                 # The driver drops a stream's unread rows before it runs another statement.
@@ -237,14 +256,17 @@ class SessionGuard:
                 result = send(*arguments, **keywords)
             else:
                 with self._one_statement:
+                    if is_guest:
+                        self._prepare_interruption(connection)
                     result = send(*arguments, **keywords)
-            if is_guest and _is_write(arguments, result):
-                self._note_interference()
-            if type(result) is CursorResult and "stream_results" in result.context.execution_options:
-                self._track_stream(result)
-        except asyncio.CancelledError:
+            if is_guest and not _is_query(arguments):
+                self._note_write()
+            if type(result) is CursorResult and (is_guest or "stream_results" in result.context.execution_options):
+                self._guard_cursor(result, is_guest)
+        except asyncio.CancelledError as cancellation:
             # SQLAlchemy has closed the connection, because the server's reply is still unread.
             self._abandoned = "canceled one of its statements"
+            self._cancellations.append(cancellation)
             raise
         except DBAPIError as error:
             if is_guest and is_retryable(error):
@@ -258,6 +280,10 @@ class SessionGuard:
                 gate.leave(caller)
         return result
 
+    def _prepare_interruption(self, connection: Connection) -> None:
+        if connection not in self._interrupters and not connection.closed and not connection.invalidated:
+            self._interrupters[connection] = Interrupter(connection.connection.dbapi_connection)
+
     def _send_late(self, send: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Run a statement in a read-only transaction of the closed session."""
 
@@ -268,149 +294,59 @@ class SessionGuard:
                 if is_refused_write(error):
                     raise self._late_writes.refusal() from None
                 raise
-            self._keeps_late_connection |= _is_stream(result)
+            self._keeps_late_connection |= is_stream(result)
             return result
 
         if self._session() is None:
             return send_or_refuse()
         return self._as_guest(self.gate.caller(), send_or_refuse, waits=True)
 
-    def _track_stream(self, result: CursorResult[Any]) -> None:
-        if not _is_stream(result):
-            return
-        stream = _StreamCursor(result.cursor, result.connection, self._send)
-        result.cursor = stream
-        self._streams = [each for each in self._streams if _is_open(each())]
-        # A synchronous driver closes a cursor that the handler drops, which a strong reference would prevent.
-        self._streams.append((lambda: stream) if self.gate.is_async else weakref.ref(stream))
+    def _guard_cursor(self, result: CursorResult[Any], is_guest: bool) -> None:
+        send = functools.partial(self._send, result.connection)
+        if is_stream(result):
+            stream = StreamCursor(result.cursor, result.connection, send)
+            result.cursor = stream
+            self._streams = [each for each in self._streams if _is_open(each())]
+            # A synchronous driver closes a cursor that the handler drops, which a strong reference would prevent.
+            self._streams.append((lambda: stream) if self.gate.is_async else weakref.ref(stream))
+        elif is_guest and not self.gate.is_async and result.cursor is not None:
+            result.cursor = GuardedCursor(result.cursor, result.connection, send)
 
 
-class _StreamCursor:
-    """Stands in for a server-side cursor, so that fetching rows passes through the gate."""
-
-    def __init__(self, cursor: Any, connection: Connection, send: Callable[..., Any]) -> None:
-        self.is_closed = False
-        self._cursor = cursor
-        self._connection = connection
-        self._send = send
-
-    def __getattr__(self, name: str) -> Any:
-        attribute = getattr(self._cursor, name)
-        return functools.partial(self._fetch, attribute) if name.startswith("fetch") else attribute
-
-    def close(self) -> None:
-        # If the gate refuses the caller, the relay is about to close the cursor itself.
-        if not self.is_closed:
-            with suppress(RelayError):
-                self._send(self._close)
-
-    def abandon(self) -> None:
-        """Close the cursor on the handler's behalf."""
-        if self.is_closed or self._connection.closed or self._connection.invalidated:
-            self.is_closed = True
-            return
-        try:
-            self._close()
-        except self._connection.dialect.loaded_dbapi.Error:
-            # Nobody wants the remaining rows. If the connection is lost, the relay's next statement reports that.
-            pass
-        except BaseException as error:
-            self._connection.invalidate(error)
-            raise
-
-    def _close(self) -> None:
-        self.is_closed = True
-        self._cursor.close()
-
-    def _fetch(self, fetch: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
-        if self.is_closed:
-            raise RelayError("this streamed result was closed when its handler ended; read it inside the handler")
-        return self._send(fetch, *arguments, **keywords)
-
-
-def _is_open(stream: _StreamCursor | None) -> bool:
+def _is_open(stream: StreamCursor | None) -> bool:
     return stream is not None and not stream.is_closed
 
 
-def _is_stream(result: object) -> bool:
-    if not isinstance(result, CursorResult) or result.cursor is None:
-        return False
-    return bool(result.context.execution_options.get("stream_results"))
+def _is_query(arguments: tuple[Any, ...]) -> bool:
+    """Return whether these are the arguments of a plain SELECT, or of a fetch. Anything else may have written."""
+    if not arguments or isinstance(arguments[0], int):
+        return True
+    statement = arguments[0]
+    if isinstance(statement, str | TextClause):
+        return str(statement).lstrip().upper().startswith("SELECT")
+    return bool(getattr(statement, "is_select", False))
 
 
-def _is_write(arguments: tuple[Any, ...], result: object) -> bool:
-    """Return True unless the statement was a query."""
-    is_dml = bool(arguments) and getattr(arguments[0], "is_dml", False)
-    return is_dml or (isinstance(result, CursorResult) and not result.returns_rows)
-
-
-def _follows_from_waiting(error: BaseException) -> bool:
+def _follows_from_waiting(error: BaseException, cancellations: list[BaseException]) -> bool:
     """Return whether the handler failed because it gave up on a statement, rather than the other way around."""
-    seen: list[BaseException] = []
-    pending = [error]
-    while pending:
-        current = pending.pop()
-        if isinstance(current, TimeoutError | PendingRollbackError | StillInUseError):
+
+    def follows_cancellation(member: BaseException) -> bool:
+        is_single = not isinstance(member, BaseExceptionGroup)
+        return is_single and any(link in cancellations for link in _chain_of(member))
+
+    for link in _chain_of(error):
+        if isinstance(link, TimeoutError | PendingRollbackError | StillInUseError):
             return True
-        seen.append(current)
-        members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
-        related = (current.__cause__, current.__context__, *members)
-        pending += [each for each in related if each is not None and each not in seen]
+        # A task in a group may have timed out on something else, and so made the group cancel the statement.
+        if isinstance(link, BaseExceptionGroup) and link.subgroup(follows_cancellation) is not None:
+            return True
     return False
 
 
-class GuardedSession(Session):
-    """Passes a session's operations to its guard.
-
-    This class comes after the application's session class in the MRO, so it also sees that class's ``super()`` calls.
-    """
-
-    _zzol_relay_guard: SessionGuard | None = None
-
-    def begin(self, nested: bool = False) -> SessionTransaction:
-        guard = self._zzol_relay_guard
-        if guard is None:
-            return super().begin(nested)
-        transaction: SessionTransaction = guard.use_session(self._zzol_relay_begin, guard, nested)
-        return transaction
-
-    def _zzol_relay_begin(self, guard: SessionGuard, nested: bool) -> SessionTransaction:
-        if nested and guard.gate.state is State.RETIRED:
-            # Otherwise the transaction around the savepoint would look explicit, although nobody commits it.
-            self.connection()
-        return super().begin(nested)
-
-
-def _guard_method(name: str, *, is_write: bool = False) -> None:
-    @functools.wraps(getattr(Session, name))
-    def method(self: GuardedSession, /, *arguments: Any, **keywords: Any) -> Any:
-        operation = getattr(super(GuardedSession, self), name)
-        guard = self._zzol_relay_guard
-        if guard is None:
-            return operation(*arguments, **keywords)
-        if is_write:
-            guard.check_write()
-        return guard.use_session(operation, *arguments, **keywords)
-
-    setattr(GuardedSession, name, method)
-
-
-for _name in _SESSION_METHODS:
-    _guard_method(_name)
-_guard_method("delete", is_write=True)
-# New in SQLAlchemy 2.1.
-if hasattr(Session, "delete_all"):
-    _guard_method("delete_all", is_write=True)
-
-
-@event.listens_for(GuardedSession, "after_begin", insert=True)
-def _after_begin(session: GuardedSession, transaction: SessionTransaction, connection: Connection) -> None:
-    if session._zzol_relay_guard is not None and not transaction.nested:
-        session._zzol_relay_guard.on_begin(connection)
-
-
-@event.listens_for(GuardedSession, "before_attach", raw=True)
-def _before_attach(session: GuardedSession, state: InstanceState[Any]) -> None:
-    # Attaching a stored object without changes is how an application loads its remaining attributes.
-    if session._zzol_relay_guard is not None and (state.key is None or state.modified):
-        session._zzol_relay_guard.check_write()
+def _chain_of(error: BaseException) -> list[BaseException]:
+    chain: list[BaseException] = []
+    current: BaseException | None = error
+    while current is not None and current not in chain:
+        chain.append(current)
+        current = current.__cause__ or current.__context__
+    return chain

@@ -43,11 +43,11 @@ class LateWrites:
         self._logged_at = -math.inf
         self._count = 0
 
-    def refusal(self) -> RelayError:
+    def refusal(self, *, is_logged: bool = True) -> RelayError:
         """Log a late write, at most once a minute, and return the error to raise."""
-        self._count += 1
+        self._count += is_logged
         now = time.monotonic()
-        if now - self._logged_at >= _LOG_INTERVAL_SECONDS:
+        if is_logged and now - self._logged_at >= _LOG_INTERVAL_SECONDS:
             self._logged_at = now
             _log.error(
                 f"refused a write through the session of a handler that has ended; {_ADVICE}",

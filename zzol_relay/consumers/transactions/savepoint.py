@@ -20,6 +20,7 @@ from sqlalchemy.orm import Session
 
 from zzol_relay.base.database.connections.errors import ConnectionLostError, RolledBackError, is_missing_savepoint
 from zzol_relay.base.errors import RelayError
+from zzol_relay.base.reporting.error_report import keep_message
 from zzol_relay.consumers.sql.driver import send_to_driver
 from zzol_relay.consumers.timeouts import HandlerTimeout, HandlerTimeoutError
 from zzol_relay.consumers.transactions.guard import SessionGuard
@@ -114,7 +115,7 @@ class Savepoints:
             raise error or RelayError("the handler caught the error of a flush; put that step into begin_nested()")
         if connection.get_execution_options() is not self._own_options:
             self._suspend_handler_options()
-        survived = _try(connection, "RELEASE SAVEPOINT zzol_handler") if error is None else self._undo()
+        survived = _try(connection, "RELEASE SAVEPOINT zzol_handler") if error is None else self._undo(error)
         if survived:
             return False
         if error is not None:
@@ -124,7 +125,7 @@ class Savepoints:
             raise RolledBackError(_ROLLED_BACK) from error
         return True
 
-    def _undo(self) -> bool:
+    def _undo(self, failure: Exception) -> bool:
         """Undo the handler's changes in the database and the session. Return False if the savepoint is gone."""
         try:
             while (left_open := self._session.get_nested_transaction()) is not None:
@@ -132,6 +133,7 @@ class Savepoints:
         except DBAPIError as error:
             if not is_missing_savepoint(error):
                 raise
+        keep_message(failure)
         self._objects.undo_handler()
         # They are all this handler's, because a successful handler with a callback is the last in its transaction.
         discard_callbacks(self._session)

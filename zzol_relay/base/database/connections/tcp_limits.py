@@ -58,15 +58,34 @@ def limit_permanently(connection: Any, timeout: float) -> None:
     _tighten(connection, timeout)
 
 
-def interrupt(connection: Any) -> None:
-    """Make the statement that another thread is running on a synchronous driver connection fail."""
-    if hasattr(connection, "interrupt"):
-        # SQLite has no socket.
-        connection.interrupt()
-        return
-    with suppress(OSError), _socket_of(connection) as found:
-        # Bypass SSLSocket.shutdown(), which would remove the TLS layer from under the other thread.
-        socket.SocketType.shutdown(found, socket.SHUT_RDWR)
+class Interrupter:
+    """Lets one thread abort the statement that another is running on a synchronous driver connection.
+
+    Create it while the connection is idle, because mysqlclient doesn't reveal its socket during a statement.
+    """
+
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+        self._socket: socket.socket | None = None
+        # Keep a duplicate, because the driver's descriptor may be closed and reused for another socket.
+        with suppress(OSError), _socket_of(connection) as found:
+            was_blocking = os.get_blocking(found.fileno()) if os.name == "posix" else None
+            self._socket = socket.socket(fileno=socket.dup(found.fileno()))
+            if was_blocking is not None:
+                # Duplicates share this flag, which socket.setdefaulttimeout() would change.
+                os.set_blocking(found.fileno(), was_blocking)
+
+    def interrupt(self) -> None:
+        if self._socket is not None:
+            with suppress(OSError):
+                self._socket.shutdown(socket.SHUT_RDWR)
+        elif hasattr(self._connection, "interrupt"):
+            # SQLite has no socket.
+            self._connection.interrupt()
+
+    def close(self) -> None:
+        if self._socket is not None:
+            self._socket.close()
 
 
 def _ping(do_ping: Callable[[Any], bool], connection: Any) -> bool:

@@ -1,0 +1,71 @@
+"""Stand-ins for a result's cursor, which can use its connection long after the statement has returned."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from sqlalchemy import Connection, CursorResult
+
+from zzol_relay.base.errors import RelayError
+
+
+class GuardedCursor:
+    """A cursor whose rows are in memory. mysqlclient still uses the connection to close it.
+
+    ``send`` runs an operation if the gate admits the caller, and otherwise raises ``RelayError``.
+    """
+
+    def __init__(self, cursor: Any, connection: Connection, send: Callable[..., Any]) -> None:
+        self.is_closed = False
+        self._cursor = cursor
+        self._connection = connection
+        self._send = send
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._cursor, name)
+
+    def close(self) -> None:
+        # A caller that the gate refuses may leave the cursor open. If it's a stream, the relay closes it.
+        if not self.is_closed:
+            with suppress(RelayError):
+                self._send(self._close)
+
+    def _close(self) -> None:
+        self.is_closed = True
+        if not self._connection.closed and not self._connection.invalidated:
+            self._cursor.close()
+
+
+class StreamCursor(GuardedCursor):
+    """A server-side cursor, which also uses the connection to fetch rows."""
+
+    def __getattr__(self, name: str) -> Any:
+        attribute = getattr(self._cursor, name)
+        return functools.partial(self._fetch, attribute) if name.startswith("fetch") else attribute
+
+    def abandon(self) -> None:
+        """Close the cursor on the handler's behalf."""
+        if self.is_closed:
+            return
+        try:
+            self._close()
+        except self._connection.dialect.loaded_dbapi.Error:
+            # Nobody wants the remaining rows. If the connection is lost, the relay's next statement reports that.
+            pass
+        except BaseException as error:
+            self._connection.invalidate(error)
+            raise
+
+    def _fetch(self, fetch: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        if self.is_closed:
+            raise RelayError("this streamed result was closed when its handler ended; read it inside the handler")
+        return self._send(fetch, *arguments, **keywords)
+
+
+def is_stream(result: object) -> bool:
+    if not isinstance(result, CursorResult) or result.cursor is None:
+        return False
+    return bool(result.context.execution_options.get("stream_results"))
