@@ -1,5 +1,6 @@
 """Which events the timers of a state publish, and where."""
 
+import asyncio
 import dataclasses
 
 import pytest
@@ -8,6 +9,7 @@ from tests.support.streams import entries
 from tests.support.waiting import until
 from zzol_relay import Stream, stream_keys
 from zzol_relay.projections import Timer
+from zzol_relay.projections.timers import Timers
 from zzol_relay.telemetry import DirectFailed
 
 PAST = 1_000
@@ -151,3 +153,27 @@ async def test_firing_copies_only_a_state_that_loading_changes_and_never_restore
         await fired(redis_client)
     assert [state for state in states if state is not price] == copies
     assert restored == []
+
+
+async def test_a_timer_that_keeps_moving_does_not_hold_up_those_that_are_due():
+    published = []
+
+    async def publish(event, once):
+        for _ in range(5):
+            await asyncio.sleep(0)
+        published.append(event.type)
+        return f"{FAR_FUTURE}-0"
+
+    timers = Timers("rooms", "room", publish, failed=None)
+    timers.owner = True
+    for turn in range(100):
+        timers.set("A", (Timer(FAR_FUTURE + turn, "idle"), Timer(PAST, "end"), Timer(PAST + 1, "pay")))
+        await asyncio.sleep(0)
+    assert published[:2] == ["end", "pay"]
+
+    timers.set("A", (Timer(PAST + 2, "withdrawn"),))
+    await asyncio.sleep(0)
+    timers.set("A", (Timer(PAST + 3, "last"),))
+    await until(lambda: "last" in published)
+    await timers.stop()
+    assert "withdrawn" not in published

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import time
 import uuid
 from collections import deque
@@ -25,10 +26,9 @@ import msgspec
 
 from zzol_relay.base.background.tasks import end_tasks, start_task
 from zzol_relay.base.errors import BrokerUnavailableError, PausedError, PublishUncertainError
-from zzol_relay.base.events.data import EncodedData, decode_data
+from zzol_relay.base.events.data import EncodedData, decode_data, encode_like_event_data
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.events.event import Event
-from zzol_relay.base.events.pydantic_models import encode_model
 
 _NAMESPACE = uuid.UUID("6f1d3c0e-5b57-4c0b-9a43-1f0c7a2e8d64")
 _NON_OWNER_DELAY_MS = 250
@@ -79,6 +79,22 @@ class Clock:
         return int(time.monotonic() * 1000 + max(self._offsets) if self._offsets else time.time() * 1000)
 
 
+@dataclasses.dataclass(slots=True)
+class _Schedule:
+    """The timers of one channel, and the handle or task that fires them."""
+
+    timers: tuple[Timer, ...]
+    next_at: int
+    """When the timer that is being waited for or fired is due."""
+    runner: asyncio.TimerHandle | asyncio.Task[None] = dataclasses.field(init=False)
+
+    def has_same_start(self, timers: tuple[Timer, ...]) -> bool:
+        """Return whether ``timers`` differ only in those that are due after ``next_at``."""
+        old = [timer for timer in self.timers if timer.at <= self.next_at]
+        new = [timer for timer in timers if timer.at <= self.next_at]
+        return old == new
+
+
 class Timers:
     """Schedules one shard's timers. ``failed`` is a callback that logs and counts an error.
 
@@ -101,16 +117,25 @@ class Timers:
         self._publish = publish
         self._failed = failed
         self._reload = reload
-        self._running: dict[str, tuple[tuple[Timer, ...], asyncio.TimerHandle | asyncio.Task[None]]] = {}
+        self._running: dict[str, _Schedule] = {}
 
     def set(self, key: str, timers: tuple[Timer, ...]) -> None:
         """Replace the timers of a channel."""
-        if key in self._running:
-            if self._running[key][0] == timers:
+        schedule = self._running.get(key)
+        if schedule is not None and schedule.timers == timers:
+            return
+        now = self.clock.now()
+        if schedule is not None:
+            if timers and schedule.next_at <= now and schedule.has_same_start(timers):
+                # Let the due timer fire. If we started over, a timer that moves with every event could starve it.
+                schedule.timers = timers
                 return
-            self._running.pop(key)[1].cancel()
+            del self._running[key]
+            schedule.runner.cancel()
         if timers:
-            self._wait(key, timers)
+            schedule = _Schedule(timers, min([timer.at for timer in timers]))
+            self._running[key] = schedule
+            self._wait(key, schedule, now)
 
     def clear(self) -> None:
         """Cancel all timers."""
@@ -119,25 +144,32 @@ class Timers:
 
     async def stop(self) -> None:
         """Cancel all timers, and wait for their tasks to finish."""
-        tasks = [each for _, each in self._running.values() if isinstance(each, asyncio.Task)]
+        tasks = [each.runner for each in self._running.values() if isinstance(each.runner, asyncio.Task)]
         self.clear()
         await end_tasks(tasks)
 
-    def _wait(self, key: str, timers: tuple[Timer, ...]) -> None:
-        remaining_ms = min([timer.at for timer in timers]) - self.clock.now()
+    def _wait(self, key: str, schedule: _Schedule, now: int | None = None) -> None:
+        remaining_ms = schedule.next_at - (now or self.clock.now())
         callback = self._wait if remaining_ms > _MAX_SLEEP_MS else self._start
-        handle = asyncio.get_running_loop().call_later(min(remaining_ms, _MAX_SLEEP_MS) / 1000, callback, key, timers)
-        self._running[key] = timers, handle
+        seconds = min(remaining_ms, _MAX_SLEEP_MS) / 1000
+        schedule.runner = asyncio.get_running_loop().call_later(seconds, callback, key, schedule)
 
-    def _start(self, key: str, timers: tuple[Timer, ...]) -> None:
-        ordered = sorted(timers, key=lambda timer: timer.at)
-        self._running[key] = timers, start_task(self._run(key, ordered), name="zzol-relay-timer")
+    def _start(self, key: str, schedule: _Schedule) -> None:
+        schedule.runner = start_task(self._run(key, schedule), name="zzol-relay-timer")
 
-    async def _run(self, key: str, timers: list[Timer]) -> None:
-        due = [timer.at for timer in timers]
-        reloaded = None
+    async def _run(self, key: str, schedule: _Schedule) -> None:
+        given = None
+        timers: list[Timer] = []
+        due: list[int] = []
         while True:
-            first = due.index(min(due))
+            if schedule.timers is not given:
+                given = schedule.timers
+                unchanged = len([timer for timer in timers if timer.at <= schedule.next_at])
+                timers = sorted(given, key=lambda timer: timer.at)
+                due[unchanged:] = [timer.at for timer in timers[unchanged:]]
+                reloaded = None
+            schedule.next_at = min(due)
+            first = due.index(schedule.next_at)
             remaining_ms = due[first] - self.clock.now()
             if remaining_ms <= 0 and not self.owner:
                 remaining_ms += _NON_OWNER_DELAY_MS
@@ -203,7 +235,7 @@ class Timers:
 
 
 def _encode(data: Any) -> bytes:
-    return msgspec.json.encode(data, enc_hook=encode_model, order="deterministic")
+    return msgspec.json.encode(data, enc_hook=encode_like_event_data, order="deterministic")
 
 
 def _equal_timers(timer: Timer, candidates: Sequence[Timer]) -> list[Timer]:
