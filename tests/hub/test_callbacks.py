@@ -397,3 +397,12 @@ async def test_changing_the_result_of_history_does_not_affect_other_readers(serv
     (await server.hub.history("room:A", limit=1))["publications"][0]["tags"].clear()
     history = await peer.ask("history", channel="room:A", limit=1)
     assert history["publications"][0]["tags"].get("type") == "said"
+
+
+async def test_history_on_another_loop_leaves_the_shard_readable(serve):
+    server = await serve()
+    await asyncio.to_thread(asyncio.run, server.hub.history("room:A", limit=1))
+    async with asyncio.timeout(MAX_WAIT):
+        peer = await server.peer("A")
+        await server.relay.publish("room:A", "said", 1)
+        await peer.has(1)

@@ -255,6 +255,7 @@ class Hub:
         self._running = True
         self.draining = False
         self._calls.start()
+        self._directives.start()
         await self._rooms.start()
         await _try_to("register the hub", self._register)
         loops: list[tuple[str, Callable[[], Awaitable[None]], float]] = [
@@ -676,11 +677,20 @@ class Hub:
         """
         channel = self._rules.channel(channel)
         epoch = since[1] if since else ""
-        try:
-            async with asyncio.timeout(self.limits.command_timeout), self._rooms.visit(channel, epoch) as room:
+
+        async def read() -> dict[str, Any]:
+            async with self._rooms.visit(channel, epoch) as room:
                 # Catch up first, so that the result includes any event the caller has just published.
                 await room.reach_end()
                 return await room.history(limit, since, reverse, self._rooms.scheduler.take, protobuf=False, user="")
+
+        origin = self._origin
+        try:
+            async with asyncio.timeout(self.limits.command_timeout):
+                if origin and origin.runs_in_another_thread and not self._rooms.shard_of(channel).position:
+                    # If the shard's reader started on the caller's loop, clients would get no events once that ends.
+                    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(read(), origin.loop))
+                return await read()
         except TimeoutError:
             raise BrokerUnavailableError(f"the history of {channel} could not be read in time; try again") from None
 
@@ -728,8 +738,9 @@ class Hub:
         """Close a user's connections, or a single connection, on all servers.
 
         The clients first receive the events committed before this call. This method waits up to a second for this
-        hub's connections to close, unless it runs in one of their commands. Later messages can still reach clients on
-        other servers. To stop the clients from connecting again, use ``Hub.block``.
+        hub's connections to close, unless it runs in one of their commands. A connection that this hub admits
+        afterwards stays open. Other servers act a moment later, so they can still deliver messages, and may close a
+        connection that the user has just opened. To stop the clients from connecting again, use ``Hub.block``.
 
         Args:
             user: The user whose connections to close.
@@ -763,7 +774,8 @@ class Hub:
             await hub.subscribe("room:ABCD", user="ann")
 
         If the hub's ``snapshot`` callback returns a snapshot, the clients start from it. Otherwise, they receive
-        ``data``, followed by every event after this call.
+        ``data``, followed by every event after this call. On a durable stream, a client may miss direct events that are
+        published before its own hub has subscribed it.
 
         If you pass ``user``, a client that reconnects within a day keeps the subscription and recovers missed events.
         A client may also miss this call because its connection has dropped without the hub noticing yet. The hub can't

@@ -228,6 +228,9 @@ class Session:
             task.add_done_callback(self._running.pop)
 
     async def _finish_connect(self, id_: int, continuation: ConnectContinuation) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        current_command.set(weakref.ref(task))
         try:
             with owned(self._is_ending):
                 await continuation()

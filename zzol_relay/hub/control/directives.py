@@ -12,16 +12,19 @@ import contextlib
 import dataclasses
 import functools
 import math
+import os
 import secrets
 import time
 import uuid
+from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
 from zzol_relay.base.background.tasks import TaskSet
 from zzol_relay.base.background.user_code import raise_if_cancelled
+from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.telemetry import HubRefused, Observer
 from zzol_relay.hub.client import Client, Member, current_command
@@ -40,6 +43,7 @@ from zzol_relay.hub.wire.protocol import as_json
 
 _log = get_logger("zzol_relay.hub")
 
+T = TypeVar("T")
 User = str | int | uuid.UUID
 """A user ID. Integers and UUIDs are converted to strings."""
 
@@ -52,11 +56,16 @@ _MAX_INFO_BYTES = 1024
 """Kept small, because every hub holds a subscription's ``info`` in memory for up to a day."""
 _LOCAL_EXECUTION_TIMEOUT_SECONDS = 1.0
 """How long a caller waits for its own hub to execute a directive."""
+_MAX_EXECUTED_EARLY = 10_000
+"""How many IDs to remember of disconnects that this hub has executed before their announcement came back."""
 _MIN_BACKOFF_SECONDS = 0.25
 _MAX_BACKOFF_SECONDS = 10.0
 _BLOCKED = "blocked"
 _FORGET = "forget"
 """An action that only updates the subscription table. Hubs running older releases apply the update too."""
+
+_Work = dict[Client, asyncio.Task[None]]
+"""The task that completes a directive, for each client that needs one."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -104,7 +113,14 @@ class Directives:
         self._tasks = TaskSet(on_error=self._failed)
         self._queues: dict[Client, dict[str, _DirectiveQueue]] = {}
         self._closing: dict[Client, asyncio.Task[None]] = {}
-        self._awaiting_echo: dict[str, asyncio.Future[list[asyncio.Task[None]]]] = {}
+        self._awaiting_echo: dict[str, asyncio.Future[_Work]] = {}
+        self._executed_early: deque[str] = deque(maxlen=_MAX_EXECUTED_EARLY)
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._pid = 0
+
+    def start(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._pid = os.getpid()
 
     async def check(self) -> None:
         """Synchronize this hub's user tables with Redis, and store the unconfirmed directives."""
@@ -118,6 +134,7 @@ class Directives:
         await self._unconfirmed.write()
 
     async def stop(self) -> None:
+        self._loop = None
         await self._tasks.end()
         self._queues.clear()
         self._closing.clear()
@@ -132,7 +149,7 @@ class Directives:
         user: User | None,
         client: str | None,
         options: Options,
-        position: Callable[[], Awaitable[tuple[int, str]]],
+        position: Callable[[], Coroutine[Any, Any, tuple[int, str]]],
     ) -> None:
         directive = self._directive("subscribe", user, client, name)
         user = directive.user
@@ -150,7 +167,7 @@ class Directives:
             raise RefusedError(text, ErrorCode.LIMIT_EXCEEDED)
         if options.expires:
             _check_future(options.expires)
-        offset, epoch = await position()
+        offset, epoch = await self._on_own_loop(position())
         if type(offset) is not int or not 0 <= offset < 1 << 53 or not isinstance(epoch, str):
             raise ValueError("since must be an offset and an epoch, as history() returns them")
         present = self._subscriptions.stored_options(user, directive.channel)
@@ -186,16 +203,13 @@ class Directives:
         if not all(isinstance(each, str) for each in kept):
             raise ValueError("keep must be a list of clients' ids, which are strings")
         directive = msgspec.structs.replace(directive, code=code, reason=reason, keep=kept)
-        targets = self._target_clients(directive)
         # A command that disconnects its own client, such as a logout, must return first, or its reply would be lost.
-        # The command may call us from a child task, as asyncio.gather() does.
-        inherited = current_command.get()
-        command = asyncio.current_task() if inherited is None else inherited()
-        is_own_command = any(command in target.command_tasks for target in targets)
-        if targets and not is_own_command:
-            await self._send(directive, self._announce_disconnect)
-        else:
+        targets = self._target_clients(directive)
+        if any(_is_caller(target) for target in targets):
             await self._announce_disconnect(directive)
+        else:
+            # Wait even if there are no targets yet, or the directive could close a connection that we admit later.
+            await self._send(directive, self._announce_disconnect)
 
     async def _announce_disconnect(self, directive: Directive) -> None:
         if directive.keep:
@@ -262,17 +276,58 @@ class Directives:
 
     async def _send(self, directive: Directive, announce: Callable[[Directive], Awaitable[object]]) -> None:
         """Announce a directive, and wait briefly for this hub to execute it, so that later calls see its effect."""
-        loop = asyncio.get_running_loop()
-        received: asyncio.Future[list[asyncio.Task[None]]] = loop.create_future()
-        self._awaiting_echo[directive.id] = received
+        loop = self._running_loop()
+        if loop is None:
+            # This hub isn't running, so it won't execute the directive.
+            await announce(directive)
+            return
+        echo: asyncio.Future[_Work] = loop.create_future()
+        self._awaiting_echo[directive.id] = echo
         try:
             await announce(directive)
-            deadline = loop.time() + _LOCAL_EXECUTION_TIMEOUT_SECONDS
-            await asyncio.wait((received,), timeout=_LOCAL_EXECUTION_TIMEOUT_SECONDS)
-            if received.done() and received.result():
-                await asyncio.wait(received.result(), timeout=deadline - loop.time())
+            execution = self._wait_for_execution(directive, echo)
+            if asyncio.get_running_loop() is loop:
+                await execution
+            else:
+                # Only the hub's own loop may wait for its futures. That loop may be blocked, or stop meanwhile.
+                on_hub = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(execution, loop))
+                await asyncio.wait((on_hub,), timeout=1.1 * _LOCAL_EXECUTION_TIMEOUT_SECONDS)
         finally:
             del self._awaiting_echo[directive.id]
+
+    def _running_loop(self) -> asyncio.AbstractEventLoop | None:
+        """Return the loop on which this hub is running. A forked child inherits the loop, but doesn't run it."""
+        is_running = self._loop is not None and self._loop.is_running() and self._pid == os.getpid()
+        return self._loop if is_running else None
+
+    async def _on_own_loop(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run ``work``, which uses the hub's rooms, on the hub's loop even if the caller is on another."""
+        loop = self._running_loop()
+        if loop is None or loop is asyncio.get_running_loop():
+            return await work
+        try:
+            async with asyncio.timeout(self._limits.command_timeout):
+                return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
+        except TimeoutError:
+            raise BrokerUnavailableError("the hub's event loop did not answer in time; find what blocks it") from None
+
+    async def _wait_for_execution(self, directive: Directive, echo: asyncio.Future[_Work]) -> None:
+        deadline = time.monotonic() + _LOCAL_EXECUTION_TIMEOUT_SECONDS
+        await asyncio.wait((echo,), timeout=_LOCAL_EXECUTION_TIMEOUT_SECONDS)
+        if not echo.done():
+            if directive.action == "disconnect" and directive.id in self._awaiting_echo:
+                # When the announcement arrives, it would also close the connections that we admit until then.
+                self._executed_early.append(directive.id)
+                self._execute(directive)
+            return
+        work = echo.result()
+        connecting = self._subscriptions.connecting
+        if any(client in connecting for client in work) and any(_is_caller(client) for client in connecting):
+            # A client's directives wait for its connect. That connect may be waiting for the caller, either directly or
+            # because its own callback is waiting for the caller's client.
+            work = {client: task for client, task in work.items() if client not in connecting}
+        if work:
+            await asyncio.wait(work.values(), timeout=deadline - time.monotonic())
 
     # Executing directives
 
@@ -295,6 +350,9 @@ class Directives:
                 code=directive.code,
                 reason=directive.reason,
             )
+        if directive.action == "disconnect" and directive.id in self._executed_early:
+            self._executed_early.remove(directive.id)
+            return
         if directive.change is not None and directive.change.table in self._tables:
             self._tables[directive.change.table].received(directive.change)
         tasks = self._execute(directive)
@@ -302,9 +360,9 @@ class Directives:
         if own is not None and not own.done():
             own.set_result(tasks)
 
-    def _execute(self, directive: Directive) -> list[asyncio.Task[None]]:
+    def _execute(self, directive: Directive) -> _Work:
         """Execute a directive, and return the tasks that complete it. Ignore unknown actions from newer releases."""
-        tasks: list[asyncio.Task[None] | None] = []
+        tasks: dict[Client, asyncio.Task[None] | None] = {}
         if directive.action == "unsubscribe":
             self._membership.invalidate_pending_joins(directive.channel, directive.user, directive.client)
         elif directive.action == "block":
@@ -316,18 +374,18 @@ class Directives:
             if directive.action == "block":
                 _forbid_publishing(client, directive.channel)
             if directive.action == "disconnect":
-                tasks.append(self._close(client, directive.code, directive.reason))
+                tasks[client] = self._close(client, directive.code, directive.reason)
             elif directive.action == "block" and not directive.channel:
-                tasks.append(self._close(client, CloseCode.FORCE_DISCONNECT, _BLOCKED))
+                tasks[client] = self._close(client, CloseCode.FORCE_DISCONNECT, _BLOCKED)
             elif directive.action == "subscribe":
-                tasks.append(self._enqueue_subscribe(client, directive))
+                tasks[client] = self._enqueue_subscribe(client, directive)
             elif directive.action in ("unsubscribe", "block"):
                 if not directive.user:
                     self._end_stored_subscription(client, directive.channel)
-                tasks.append(self._enqueue_removal(client, directive))
+                tasks[client] = self._enqueue_removal(client, directive)
             elif directive.action == "refresh":
                 client.grant = dataclasses.replace(client.grant, expires=directive.expires or math.inf)
-        return [task for task in tasks if task is not None]
+        return {client: task for client, task in tasks.items() if task is not None}
 
     def _end_if_blocked(self, user: str, channel: str) -> None:
         """End a stored subscription that predates a block, in case the hub that sent the block didn't remove it."""
@@ -549,6 +607,13 @@ class Directives:
     def _failed(self, error: BaseException) -> None:
         _log.error("a directive (control command) failed", exc_info=error)
         self._observe(HubRefused("internal"))
+
+
+def _is_caller(client: Client) -> bool:
+    """Return whether the current code runs in one of the client's commands, or in a task or thread that one started."""
+    inherited = current_command.get()
+    command = asyncio.current_task() if inherited is None else inherited()
+    return command in client.command_tasks
 
 
 def _count_failing(queues: Mapping[str, _DirectiveQueue]) -> int:
