@@ -70,33 +70,18 @@ def messages(module: Path) -> list[str]:
     return [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
 
 
-def old_anchors(page: Path) -> set[str]:
-    """The anchors that a page keeps for headings that have moved. Only links from outside may use them."""
-    return set(re.findall(r'<a id="([\w-]+)"></a>', prose(page)))
-
-
-def test_a_section_that_has_left_its_page_keeps_its_anchor_there():
-    """A bookmark lands on a link to the new place. HTML anchors work on a Git host and on the site."""
-    rows = re.findall(r"(?m)^\| `(\S+)#(\S+)` \| .*]\(([^)#]+)", prose(ROOT / "docs/moved.md"))
-    left = [(ROOT / "docs" / old, anchor, new) for old, anchor, new in rows if old != new]
-    left = [(page, anchor, new) for page, anchor, new in left if page.exists()]
-    assert len(left) > 15
-    for page, anchor, new in left:
-        link = re.search(rf'<a id="{anchor}"></a>\[[^]]+]\(([^)#]+)', prose(page))
-        assert link, f"{page.name} lacks the anchor {anchor}"
-        assert (page.parent / link[1]).resolve() == ROOT / "docs" / new
-
-
 def can_be_found(path: str, heading: str | None) -> bool:
     """At its address, or through a row of docs/moved.md."""
     rows = re.findall(r"(?m)^\| `(\S+)` \| .*]\(([^)#]+)", prose(ROOT / "docs/moved.md"))
     moved = {f"docs/{old}": f"docs/{new}" for old, new in rows}
     page = ROOT / moved.get(path, path)
-    return f"{path}#{heading}" in moved or exists(page, heading) or (page.exists() and heading in old_anchors(page))
+    return f"{path}#{heading}" in moved or exists(page, heading)
 
 
 @pytest.mark.parametrize(
-    "commit", ["67d8c99", "de7ad2b", "6119e17", "3b558b3", "b073249"], ids=["1.3", "1.4", "1.5", "1.6", "1.7"]
+    "commit",
+    ["67d8c99", "de7ad2b", "6119e17", "3b558b3", "b073249", "91bc9ff", "c5905d4", "31f0c7e"],
+    ids=["1.3", "1.4", "1.5", "1.6", "1.7", "1.8", "1.9", "1.10"],
 )
 def test_what_an_installed_release_names_still_exists(commit, tmp_path):
     """Teams keep the alerts, runbooks and files that ``init`` of a release has written, and read its errors."""
