@@ -39,18 +39,18 @@ def prometheus(tmp_path, monkeypatch):
 def start(prometheus, engine, make_relay, monkeypatch):
     """``start(name, streams, handler, **options)`` starts a relay that is scraped. It is a worker by default.
 
-    With ``handler``, it runs the consumer ``ranking``.
+    With ``handler``, it runs the consumer ``ranking``. ``declare`` are other arguments of ``Relay.consumer``.
     """
     migrate(engine)
     monkeypatch.setattr("zzol_relay.consumers.shard_reader._MAX_POLL_SECONDS", 0.2)
 
-    def start(name="app", streams=STREAMS, handler=None, **options):
+    def start(name="app", streams=STREAMS, handler=None, declare=None, **options):
         quick = {"poller_delay": 0.3, "heartbeat_interval": 0.1, "consumer_lease": 10.0, "redis_timeout": 5.0}
         # While promtool runs, it blocks the event loop of the test's subscriptions.
         quick["subscription_timeout"] = 600.0
         relay = make_relay(engine, streams, name=name, start=False, **quick | options)
         if handler is not None:
-            relay.consumer("ranking", stream="room")(handler)
+            relay.consumer(**{"name": "ranking", "stream": "room"} | (declare or {}))(handler)
         prometheus.add(relay)
         # Behind the metrics: a test that has waited for a fact finds it counted.
         relay._process.observers.remove(relay.facts)

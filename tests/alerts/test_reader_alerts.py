@@ -23,6 +23,7 @@ from zzol_relay.core.telemetry import (
 pytestmark = [pytest.mark.docs, pytest.mark.release]
 
 CONSUMED = [Stream(name="room", groups=True)]
+SLOW = {"retry_delay": 7200, "retry_delay_max": 7200}
 
 
 class Handler:
@@ -54,6 +55,20 @@ def test_StreamHeldUp(start, prometheus, runbook, redis_client):
         released.set()
     wait_until(lambda: prometheus.highest("consumer_oldest_age") == 0)
     prometheus.expect(after=1)
+
+
+def test_a_planned_backoff_does_not_page(start, prometheus, redis_client):
+    """Both consumers wait to retry the same old event, but only ``pay`` has planned that wait itself."""
+    start("producer", [Stream(name="example")]).publish_sync("example", "t")
+    ((_, fields),) = redis_client.xrange("zzol:{example:0}")
+    redis_client.xadd(KEY, fields | {"subject": "room:A"}, f"{int(time.time() - 3600) * 1000}-0")
+    start("pay", CONSUMED, Handler(broken=True), declare={"name": "pay", "retry_delay": "2h"})
+    wait_until(lambda: prometheus.highest("consumer_planned_wait") > 3000)
+    prometheus.expect(after=6)
+    other = start("other", CONSUMED, Handler(broken=True), declare={"name": "other"}, **SLOW)
+    other.facts.wait_for(ConsumerFailed)
+    other.facts.wait_for(ConsumerBehind)
+    prometheus.expect("StreamHeldUp", after=6)
 
 
 def test_ConsumerNotRunning(start, stop, prometheus, runbook, redis_client):

@@ -19,12 +19,13 @@ from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args
 
 from msgspec import Meta
+from msgspec.structs import replace
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from zzol_relay.base.background.callables import is_async_callable, warn_if_async
 from zzol_relay.base.config.parsing.values import read
-from zzol_relay.base.config.settings import Stream
+from zzol_relay.base.config.settings import Seconds, Settings, Stream
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.events.event import validate_name
 from zzol_relay.base.events.inbound_event import InboundEvent
@@ -82,6 +83,8 @@ class Consumer:
     """If set, events are sent to this webhook instead of ``handler``."""
     session_class: SessionClass | None = None
     max_attempts: int | None = None
+    retry_delay: float | str | None = None
+    retry_delay_max: float | str | None = None
     own_transaction: bool = False
     linger: float = 0.0
     timeout: float | None = None
@@ -107,6 +110,7 @@ class Consumer:
                 f"consumer {self.name!r}: max_attempts={self.max_attempts!r} must be a whole number, 1 or more;"
                 " to wait without a limit, raise RetryLater in the handler"
             )
+        self._check_delays()
         linger = read(f"consumer {self.name!r}: linger, in seconds", self.linger, _LingerSeconds)
         object.__setattr__(self, "linger", linger)
         if self.timeout is not None:
@@ -142,6 +146,38 @@ class Consumer:
                     "a consumer's option has an unknown value, and may not do what you intend",
                     extra={"consumer": self.name, "option": option, "written": repr(value), "write": advice},
                 )
+
+    def _check_delays(self) -> None:
+        delay = self._seconds("retry_delay")
+        cap = self._seconds("retry_delay_max")
+        if delay is not None and cap is not None and cap < delay:
+            raise ConfigurationError(
+                f"consumer {self.name!r}: retry_delay_max={self.retry_delay_max!r} is shorter than"
+                f" retry_delay={self.retry_delay!r}; raise it, or leave it out"
+            )
+
+    def _seconds(self, option: str) -> float | None:
+        """Return a delay option in seconds, or None if it isn't set."""
+        value = getattr(self, option)
+        if value is None:
+            return None
+        seconds: float = read(f"consumer {self.name!r}: {option}", value, Seconds)
+        return seconds
+
+    def override(self, settings: Settings) -> Settings:
+        """Return the relay's settings with this consumer's own attempt limit and retry delays."""
+        if self.max_attempts is not None:
+            settings = replace(settings, max_attempts=self.max_attempts)
+        if (delay := self._seconds("retry_delay")) is not None:
+            # Raise the relay's cap if necessary, or it would silently shorten the consumer's delay.
+            settings = replace(settings, retry_delay=delay, retry_delay_max=max(delay, settings.retry_delay_max))
+        if (cap := self._seconds("retry_delay_max")) is not None:
+            settings = replace(settings, retry_delay_max=cap)
+        return settings
+
+    @property
+    def has_own_delays(self) -> bool:
+        return self.retry_delay is not None or self.retry_delay_max is not None
 
     def _apply_timeout(self) -> None:
         if not self.is_async:

@@ -19,7 +19,7 @@ class ConsumerContext:
 
     consumer: Consumer
     settings: Settings
-    """The relay's settings, with the consumer's own ``max_attempts``."""
+    """The relay's settings, with the consumer's own ``max_attempts`` and retry delays."""
     observe: Observer
     lanes: Lanes
     """The consumer's per-channel queues."""

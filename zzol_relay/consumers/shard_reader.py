@@ -316,9 +316,25 @@ class ShardReader:
                     pending=state.pending,
                     oldest_age=state.behind,
                     trimmed_after=self._trimmed_after,
+                    planned_wait=await self._planned_wait(state.behind),
                 )
             )
             reported = True
+
+    async def _planned_wait(self, oldest_age: float) -> float:
+        """Return how much of ``oldest_age`` the consumer's own retry delays explain.
+
+        For example, if a payout has been in backoff for an hour, and another channel has hung for ten minutes, they
+        explain 50 minutes.
+        """
+        if not self._consumer.has_own_delays or not oldest_age:
+            return 0.0
+        unread_since, redis_now = await self.group.unread_since()
+        read_age = self._lanes.unplanned_age(self.group.key, redis_now)
+        if read_age is None:
+            return 0.0
+        unplanned = max(0.0, read_age, redis_now - unread_since)
+        return max(0.0, oldest_age - unplanned)
 
     async def trim(self) -> None:
         """Periodically delete old entries and member names.

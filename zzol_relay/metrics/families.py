@@ -138,6 +138,12 @@ METRICS = (
     Metric(
         "zzol_consumer_oldest_age_seconds", "gauge", "Age of the oldest unfinished entry.", ("consumer", "stream_key")
     ),
+    Metric(
+        "zzol_consumer_planned_wait_seconds",
+        "gauge",
+        "The part of the oldest entry's age that the consumer's own retry delays explain.",
+        ("consumer", "stream_key"),
+    ),
     Metric("zzol_last_publish_timestamp_seconds", "gauge", "When this process last published an event.", ("path",)),
     Metric("zzol_paused", "gauge", "1 for each pause in effect in this process.", ("kind", "name")),
     Metric("zzol_circuit_open", "gauge", "1 while the outbox's circuit breaker is open because Redis is unavailable."),

@@ -67,6 +67,7 @@ METRICS_BY_EVENT: dict[type, dict[str, str]] = {
         "zzol_consumer_lag_entries": "lag",
         "zzol_consumer_pending_entries": "pending",
         "zzol_consumer_oldest_age_seconds": "oldest_age",
+        "zzol_consumer_planned_wait_seconds": "planned_wait",
         "zzol_consumer_trimmed_after_seconds": "trimmed_after",
     },
     telemetry.EntriesTakenOver: {"zzol_consumer_taken_over": "count"},

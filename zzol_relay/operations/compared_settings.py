@@ -64,8 +64,9 @@ def reported_settings(
     for stream in streams:
         values |= {key_of(stream.name, name): getattr(stream, name) for name in MUST_AGREE[Scope.SAME_STREAM]}
     for consumer in consumers:
+        overridden = consumer.override(settings)
         for name in MUST_AGREE[Scope.SAME_CONSUMER]:
-            values[f"consumers.{consumer.name}.{name}"] = _option(consumer, name, settings)
+            values[f"consumers.{consumer.name}.{name}"] = _option(consumer, name, overridden)
     return {key: _for_json(value) for key, value in values.items() if value is not None}
 
 
@@ -75,6 +76,8 @@ def _option(consumer: Consumer, name: str, settings: Settings) -> Any:
     if name == "types":
         # With unknown="leave", the types may differ: this process leaves unknown types for another one to handle.
         return None if consumer.unknown == "leave" else ", ".join(sorted(consumer.types or [ALL_TYPES]))
+    if name in ("retry_delay", "retry_delay_max"):
+        return getattr(settings, name)
     return getattr(consumer, name, None) or getattr(settings, name)
 
 

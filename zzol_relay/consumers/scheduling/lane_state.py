@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+import math
 import time
 from collections import deque
 
@@ -63,6 +64,8 @@ class Lane:
     limit: int | None = None
     failed_slowly: bool = False
     seconds_per_entry: float = 0.0
+    backoff_ends_at: float | None = None
+    """When the backoff after a failed attempt ends or ended. None if the lane has waited for anything else since."""
 
     def take(self, count: int) -> None:
         self.taken = count
@@ -84,6 +87,25 @@ class Lane:
         has_raised = result.failure_kind in (FailureKind.FAILED, FailureKind.FAILED_EARLY, FailureKind.DEAD)
         has_failed = has_raised or (was_retry and not result.handled)
         self.failed_slowly = has_failed and now - self.taken_at >= _SLOW_FAILURE_SECONDS
+        if result.failure_kind in (FailureKind.FAILED, FailureKind.FAILED_EARLY):
+            self.backoff_ends_at = now + result.retry_in
+        elif not result.handled:
+            self.backoff_ends_at = None
+
+    def unplanned_age(self, stream_key: str, now: float, redis_now: float) -> float:
+        """Return how long the lane's oldest entry in a shard has waited, counting from the end of the last backoff.
+
+        ``now`` is a ``time.monotonic()`` value, and ``redis_now`` is the same moment on Redis's clock.
+        """
+        overdue = math.inf if self.backoff_ends_at is None else now - self.backoff_ends_at
+        if overdue <= 0:
+            return 0.0
+        ids = [item.received.id for item in (*self.items, *self.waiting) if item.received.key == stream_key]
+        ids += self.spilled.get(stream_key, ())
+        if not ids:
+            return 0.0
+        added_ms, _ = min(map(entry_order, ids))
+        return min(overdue, redis_now - added_ms / 1000)
 
     def spill(self, received: Received) -> None:
         first, last = self.spilled.get(received.key, (received.id, received.id))
