@@ -153,7 +153,7 @@ def test_rows_that_wait_for_a_group_are_not_read_again_and_go_with_the_group(dep
 @contextmanager
 def removing_channels(engine):
     """Begins the manual's recipe. Yields the connection, the query for a page, and the DELETE."""
-    section = Page("running/retention.md").text.split("\n## Remove channels that have ended\n")[1]
+    section = Page("running/maintenance.md").text.split("\n## Remove channels that have ended\n")[1]
     prepare, find, remove = re.findall(r"```sql\n(.*?)```", section.replace("%", "%%").replace("?", "%s"), re.S)[:3]
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
         for statement in prepare.splitlines():
@@ -195,7 +195,7 @@ def test_the_manual_frees_disk_space(producer, worker, engine, database_server):
         is_outbox = "name = CONCAT(DATABASE(), '/zzol_outbox_event')"
         return column(engine, f"SELECT file_size FROM information_schema.{spaces} WHERE {is_outbox}")[0]
 
-    (shrink,) = re.findall("`(OPTIMIZE TABLE .+?)`", Page("running/retention.md").text)
+    (shrink,) = re.findall("`(OPTIMIZE TABLE .+?)`", Page("running/maintenance.md").text)
     add_published(engine, "chat", 1000, hours=48)
     execute(engine, "UPDATE zzol_outbox_event SET payload = REPEAT('1', 4000)")
     full = file_size()

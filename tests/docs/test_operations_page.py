@@ -79,7 +79,7 @@ def test_the_close_codes_have_the_names_of_the_metric():
 
 
 def test_the_erasure_matches_whole_addresses_only(engine, relay_tables):
-    section = Page("running/retention.md").text.partition("\n## Erase one person's data\n")[2]
+    section = Page("running/maintenance.md").text.partition("\n## Erase one person's data\n")[2].partition("\n## ")[0]
     statements = "".join(re.findall(r"```sql\n(.*?)```", section, re.S)).strip().removesuffix(";").split(";")
     ann = "ann@example.com"
     hers = [ann, ann.upper(), f"Write to {ann}.", f"From:\n{ann}", f"'{ann}'", f"“{ann}”", "a text " * 100_000 + ann]
@@ -95,7 +95,7 @@ def test_the_erasure_matches_whole_addresses_only(engine, relay_tables):
 
 @pytest.mark.release
 def test_the_steps_erase_a_person_and_the_relay_goes_on(engine, relay_tables, make_relay, redis_client, visit):
-    section = Page("running/retention.md").text.partition("\n## Erase one person's data\n")[2]
+    section = Page("running/maintenance.md").text.partition("\n## Erase one person's data\n")[2].partition("\n## ")[0]
     statements, trim = ("".join(re.findall(rf"```{kind}\n(.*?)```", section, re.S)) for kind in ("sql", "redis"))
     person, handled = "ann@example.com", []
     relay = make_relay(engine, [Stream(name="room", groups=True)], start=False, max_attempts=1)
