@@ -32,7 +32,7 @@ def repair_collation(engine, line):
     (alter,) = re.findall(r"'(ALTER .*?)'", line["fix"])
     for name in re.findall(r"(zzol_\w+) \(", line["found"]):
         execute(engine, alter.replace("<table>", name))
-    section = Page("running/migrations.md").text.split("\n## Repair the collation\n")[1]
+    section = Page("running/maintenance.md").text.split("\n## Repair the collation\n")[1]
     execute(engine, re.findall(r"```sql\n(.*?)```", section, re.S)[0])
 
 

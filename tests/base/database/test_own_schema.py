@@ -1,4 +1,4 @@
-"""The relay's tables in a database of their own, as docs/running/migrations.md recommends, with the least
+"""The relay's tables in a database of their own, as docs/reference/special-setups.md describes, with the least
 privileges."""
 
 import re
@@ -18,7 +18,8 @@ from tests.support.procedures import connect, run
 from tests.support.streams import entries
 from tests.support.waiting import wait_until
 
-_, GRANT, TRANSACTION, *_ = re.findall(r"```sql\n(.*?)```", Page("running/migrations.md").text, re.S)
+SECTION = Page("reference/special-setups.md").text.partition("\n## Use a separate database\n")[2]
+_, GRANT, TRANSACTION, *_ = re.findall(r"```sql\n(.*?)```", SECTION, re.S)
 
 
 @pytest.fixture
