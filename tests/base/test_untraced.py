@@ -46,7 +46,7 @@ def trace_statement(connection, cursor, statement, *rest):
 CAN_BE_SUPPRESSED = Version(version("opentelemetry-instrumentation-redis")) >= Version("0.60b1")
 OPENTELEMETRY = PROVIDER.format(sampler="ALWAYS_ON" if CAN_BE_SUPPRESSED else None) + INSTRUMENTATIONS
 SAMPLER = (
-    Page("running/monitoring.md").programs["sampler.py"]
+    Page("reference/special-setups.md").programs["sampler.py"]
     + PROVIDER.format(sampler="WithoutPolling(ALWAYS_ON)")
     + OWN_INSTRUMENTATION
 )
@@ -78,7 +78,7 @@ def spans():
     return [span["name"] for item in items if item.type == "span" for span in item.payload.json["items"]]
 """
 DATADOG = (
-    Page("running/monitoring.md").programs["datadog_filter.py"]
+    Page("reference/special-setups.md").programs["datadog_filter.py"]
     + """
 import ddtrace
 

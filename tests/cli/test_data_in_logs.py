@@ -115,7 +115,7 @@ def test_a_worker_prints_errors_as_the_dead_letters_have_them(fail_in_a_worker, 
 @pytest.mark.release
 @ON_ONE_DATABASE
 def test_the_manual_sends_each_dead_letter_to_sentry_without_its_data(fail_in_a_worker, tmp_path):
-    log = fail_in_a_worker(TRANSPORT + Page("running/monitoring.md").programs["tracking.py"], "--log-json")
+    log = fail_in_a_worker(TRANSPORT + Page("reference/special-setups.md").programs["tracking.py"], "--log-json")
     assert not SECRETS.search(log), log
     assert not [each for each in sent_to_sentry(tmp_path) if SECRETS.search(each)]
     events = [json.loads(each) for each in sent_to_sentry(tmp_path, "event")]
