@@ -19,7 +19,8 @@ from zzol_relay import Relay, Stream
 from zzol_relay.hub import Tokens
 from zzol_relay.hub.http import event_format
 
-MANUAL = (Path(__file__).parents[3] / "docs/clients/http.md").read_text()
+DOCS = Path(__file__).parents[3] / "docs"
+MANUAL = (DOCS / "clients/http.md").read_text() + (DOCS / "reference/hub-reference.md").read_text()
 LINKS = '<a id="next" href="/{{ kind }}/{{ number + 1 }}">next</a> <h1>{{ number }}</h1>'
 PLAIN = """
 <ul id="messages">{% for text in messages %}<li>{{ text }}</li>{% endfor %}</ul>

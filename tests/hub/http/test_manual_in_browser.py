@@ -38,7 +38,7 @@ class Site:
         self.engine = engine
         self.relay = relay
         self.messages = []
-        (command,) = [each for each in Page("clients/http.md").commands if each.startswith("gunicorn")]
+        (command,) = [each for each in Page("reference/hub-reference.md").commands if each.startswith("gunicorn")]
         command = command.replace("app:app", "tests.hub.http.site_of_the_manual:app")
         # One worker saves time. It is replaced several times in each test.
         command = re.sub(r"--workers .*", f"--max-requests 8 --timeout 600 --preload -b 127.0.0.1:{self.port}", command)

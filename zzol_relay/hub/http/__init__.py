@@ -33,5 +33,6 @@ Design decisions:
 - **The client is responsible for detecting a lost command.** It simply gets no reply, as on a broken WebSocket. The
   exception is pongs: the hub tolerates their loss while Redis is down, so that clients stay connected.
 
-``docs/clients/http.md`` documents the protection against forged requests, and the status codes.
+``docs/clients/http.md`` and ``docs/reference/hub-reference.md`` document the protection against forged requests, and
+the status codes.
 """
