@@ -168,7 +168,7 @@ need_dump() {
     has mariadb-dump || install mariadb-client || lacks "mariadb-dump (Debian: mariadb-client)"
 }
 
-# For the code in docs/guides/spring.md and docs/guides/laravel.md.
+# For the code in docs/examples/spring/README.md and docs/examples/laravel/README.md.
 need_frameworks() {
     local packages=(libspring-orm-java libspring-web-servlet-java libspring-test-java libhibernate3-java libjavassist-java
         libjackson2-databind-java libjetty9-java junit4 php-cli php-laravel-framework phpunit)

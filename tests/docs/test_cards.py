@@ -1,5 +1,5 @@
-"""The card game of docs/tutorials/cards.md, built with the commands of the page, and played over WebSockets and in a
-browser."""
+"""The card game of docs/examples/cards/README.md, built with the commands of the page, and played over WebSockets
+and in a browser."""
 
 import asyncio
 import json
@@ -182,7 +182,7 @@ async def play_in_browser(browser, port, engine, screenshot):
 def copy_the_example(folder, servers, run_child):
     example = ROOT / "docs/examples/cards"
     shutil.copytree(example, folder, ignore=shutil.ignore_patterns("node_modules"), dirs_exist_ok=True)
-    return Project(folder, Page("tutorials/cards.md", servers), run_child)
+    return Project(folder, Page("examples/cards/README.md", servers), run_child)
 
 
 async def crowd_the_lobby(port):

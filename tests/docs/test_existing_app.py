@@ -185,7 +185,7 @@ def test_the_bounds_are_those_of_the_package():
 
 
 async def test_the_listener_for_a_synchronous_server(sqlite_engine, make_relay):
-    (call,) = re.findall(r"`(sio\.emit\(entry.*?)`", Page("tutorials/existing-app.md").text)
+    (call,) = re.findall(r"`(sio\.emit\(entry.*?)`", Page("reference/frameworks.md").text)
     manager = socketio.PubSubManager()
     manager._publish = mock.Mock()
     sio = socketio.Server(async_mode="threading", client_manager=manager)

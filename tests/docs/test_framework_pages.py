@@ -1,5 +1,5 @@
-"""The code of docs/guides/spring.md and docs/guides/laravel.md, beside ``serve``. The tests of a page share their
-servers."""
+"""The code of docs/examples/spring/README.md and docs/examples/laravel/README.md, beside ``serve``. The tests of a
+page share their servers."""
 
 import dataclasses
 import json

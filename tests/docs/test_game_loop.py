@@ -549,7 +549,7 @@ async def test_a_match_moves_between_the_released_module_and_this_one(start, rel
 
 @pytest.mark.parametrize("program", ["tug.py", pytest.param("web.py", marks=pytest.mark.release)])
 async def test_the_program_of_the_guide_plays_a_match(page, run_program, engine, relay_tables, tmp_path, program):
-    guide = page("guides/game-loops.md")
+    guide = page("examples/arena/README.md")
     execute(engine, next(part for part in guide.text.split("`") if part.startswith("CREATE TABLE")))
     shutil.copy(game_loop.__file__, tmp_path)
     port = free_port()

@@ -16,9 +16,9 @@ DOCS = ROOT / "docs"
 SHOWN = re.compile(r"^<!-- (All|Part) of (\S+) -->\n```\w+\n(.*?)^```", re.MULTILINE | re.DOTALL)
 BLOCKS = {
     "tutorials/any-language.md": 2,
-    "tutorials/cards.md": 8,
-    "examples/chat/README.md": 5,
-    "tutorials/node-game.md": 4,
+    "examples/cards/README.md": 8,
+    "examples/chat/README.md": 3,
+    "examples/any-language/game/README.md": 4,
 }
 
 

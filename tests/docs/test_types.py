@@ -88,7 +88,7 @@ def write_examples(folder):
     manual = [path for path in (ROOT / "docs").rglob("*.md") if {"api", "node_modules"}.isdisjoint(path.parts)]
     assert ROOT / "docs/guides/consumers.md" in manual
     for path in [ROOT / "README.md", ROOT / "zzol_relay/compat/UPGRADING.md", *manual]:
-        if path.name.startswith(("cards", "django", "game")):
+        if path.name.startswith(("django", "game")) or path.parent.name in ("cards", "arena"):
             continue
         page = Page(str(path))
         title = str(path.relative_to(ROOT).with_suffix(""))

@@ -1,4 +1,5 @@
-"""``zzol-relay loadtest --run`` with a backend that has no relay, such as the game of docs/tutorials/node-game.md."""
+"""``zzol-relay loadtest --run`` with a backend that has no relay, such as the game of
+docs/examples/any-language/game/README.md."""
 
 import os
 import re
@@ -57,7 +58,7 @@ server.serve_forever()
 
 @pytest.mark.release
 def test_the_command_of_the_manual_finds_a_timer_in_the_memory_of_the_node_game(tmp_path):
-    page = (ROOT / "docs/tutorials/node-game.md").read_text()
+    page = (ROOT / "docs/examples/any-language/game/README.md").read_text()
     (command,) = [block for block in re.findall(r"```sh\n(.*?)```", page, re.DOTALL) if "zzol-relay loadtest" in block]
     (mistake,) = re.findall(r"```js\n(setTimeout.*?)\n```", page)
     game = shutil.copytree(ROOT / "docs/examples/any-language/game", tmp_path / "game")

@@ -1,4 +1,5 @@
-"""The game of docs/tutorials/node-game.md, played in three browsers while ``serve`` is killed and Redis is emptied."""
+"""The game of docs/examples/any-language/game/README.md, played in three browsers while ``serve`` is killed and
+Redis is emptied."""
 
 import contextlib
 import os

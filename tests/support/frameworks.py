@@ -1,5 +1,5 @@
-"""Builds the backends of docs/guides/spring.md and docs/guides/laravel.md: the page's code, in a frame from
-tests/docs."""
+"""Builds the backends of docs/examples/spring/README.md and docs/examples/laravel/README.md: the page's code, in a
+frame from tests/docs."""
 
 import os
 import re
@@ -54,7 +54,7 @@ def build_spring(directory: Path) -> list[str]:
     """Write and compile the backend. Returns the statements that make its tables."""
     _require(JARS)
     shutil.copytree(ROOT / "tests/docs/spring", directory, dirs_exist_ok=True)
-    files = blocks_of("guides/spring.md")
+    files = blocks_of("examples/spring/README.md")
     del files["sh"]
     table_of_the_page = files.pop("sql")
     files["RoomsTest.java"] = _SPRING_TEST + files["RoomsTest.java"] + "}\n"
@@ -76,7 +76,7 @@ def build_laravel(directory: Path) -> None:
     _require(PHP_PACKAGES)
     shutil.copytree(ROOT / "tests/docs/laravel", directory, dirs_exist_ok=True)
     (directory / "bootstrap/cache").mkdir()
-    files = blocks_of("guides/laravel.md")
+    files = blocks_of("examples/laravel/README.md")
     del files["sh"]
     (migration,) = directory.glob("database/migrations/*")
     migration.write_text(migration.read_text().replace("// THE PAGE", files.pop("a migration")))

@@ -3,7 +3,7 @@
 A projection holds each room's owner, fencing token and latest state. A claim takes the room's lease, and every frame
 renews it. Because all processes apply these entries in the same order, they agree on which came from a stale owner.
 
-Copy this file into your game. See docs/guides/game-loops.md for its usage and limits.
+Copy this file into your game. See docs/examples/arena/README.md for its usage and limits.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The card game's web server. See docs/tutorials/cards.md for how to run it."""
+"""The card game's web server. See docs/examples/cards/README.md for how to run it."""
 
 import os
 import signal

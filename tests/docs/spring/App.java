@@ -22,7 +22,7 @@ import org.springframework.transaction.support.*;
 import org.springframework.web.context.support.AnnotationConfigWebApplicationContext;
 import org.springframework.web.servlet.DispatcherServlet;
 
-/** What Spring Boot and a team would put around the code of docs/guides/spring.md. */
+/** What Spring Boot and a team would put around the code of docs/examples/spring/README.md. */
 @Configuration
 @EnableTransactionManagement
 @PropertySource("file:application-loadtest.properties")

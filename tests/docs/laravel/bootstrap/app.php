@@ -1,5 +1,5 @@
 <?php
-// What "laravel new" and a team would put around the code of docs/guides/laravel.md.
+// What "laravel new" and a team would put around the code of docs/examples/laravel/README.md.
 
 namespace App;
 
