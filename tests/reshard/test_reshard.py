@@ -256,7 +256,7 @@ def test_a_redis_without_room_or_without_a_privilege_changes_nothing(make, engin
 
 @pytest.mark.extended
 async def test_the_privileges_of_the_manual_are_enough(make, make_relay, engine, redis_client, redis_server):
-    page = (ROOT / "docs" / "running/scaling.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "running/maintenance.md").read_text(encoding="utf-8")
     rules = " ".join(re.findall(r"ACL SETUSER zzol_operator (.*?)```", PAGE + page, re.S))
     redis_client.execute_command("ACL", "SETUSER", "operator", *rules.split())
     url = create_user(engine, "operator", without="alembic_version")

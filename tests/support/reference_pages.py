@@ -74,7 +74,7 @@ _GUIDES = {
     "dismiss-loss": "[The runbook RedisLostData](../operations.md#redislostdata)",
     "undone": "[The runbook UndoneEvents](../operations.md#undoneevents), and [Undone events](cli.md#undone-events)",
     "database-restored": "[Failovers and restores](../running/failovers.md#tell-the-relay-of-a-restore)",
-    "reshard": "[Resharding](../running/scaling.md#resharding)",
+    "reshard": "[Resharding](../running/maintenance.md#resharding)",
     "cleanup": "[The daily cleanup](../running/retention.md#the-daily-cleanup)",
     "forget-per-user": "[Private data](../clients/private-data.md#rename-the-field-or-remove-the-rule)",
 }

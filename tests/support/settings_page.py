@@ -126,7 +126,7 @@ def markdown() -> str:
     hub = _docstrings(Limits)
     return _PAGE.format(
         settings=_settings(),
-        reshard="../running/scaling.md#resharding",
+        reshard="../running/maintenance.md#resharding",
         hub=_limits(dataclasses.fields(Limits), hub),
         api=_limits([each for each in dataclasses.fields(ServerLimits) if each.name not in hub], _API_LIMITS),
     )
