@@ -1,5 +1,5 @@
 """``make test`` has a test for each guarantee of the README, and for each fault in the tables of
-docs/concepts/guarantees.md.
+docs/concepts/rare-limits.md.
 
 If you add a guarantee or a fault, name its test here. The keys are the beginnings of the lines.
 """
@@ -96,9 +96,9 @@ OF_THE_DATABASE = {
 }
 SECTIONS = {
     ("README.md", "Delivery guarantees"): PROMISES,
-    ("docs/concepts/guarantees.md", "When a process fails"): OF_A_PROCESS,
-    ("docs/concepts/guarantees.md", "When Redis fails"): OF_REDIS,
-    ("docs/concepts/guarantees.md", "When the database fails"): OF_THE_DATABASE,
+    ("docs/concepts/rare-limits.md", "When a process fails"): OF_A_PROCESS,
+    ("docs/concepts/rare-limits.md", "When Redis fails"): OF_REDIS,
+    ("docs/concepts/rare-limits.md", "When the database fails"): OF_THE_DATABASE,
 }
 
 
