@@ -11,7 +11,7 @@
 # While no pod is ready, the Gateway returns errors. A plain EventSource then stops reconnecting, but ZzolEventSource retries.
 # See docs/clients/http.md.
 #
-# Do not add /dashboard or /api here. docs/running/proxies.md shows how operators reach the dashboard.
+# Do not add /dashboard or /api here. docs/running/deploy.md shows how operators reach the dashboard.
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
 metadata:

@@ -6,7 +6,7 @@
 # While no pod is ready, the controller returns 503. A plain EventSource then stops reconnecting, but ZzolEventSource retries.
 # See docs/clients/http.md.
 #
-# Do not add /dashboard or /api here. docs/running/proxies.md shows how operators reach the dashboard.
+# Do not add /dashboard or /api here. docs/running/deploy.md shows how operators reach the dashboard.
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata:

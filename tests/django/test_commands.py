@@ -116,7 +116,7 @@ def test_the_commands_of_the_deployment_guide_publish_and_consume(project, run_c
     project(**setting)
     with transaction.atomic():
         record("room:A", "created")
-    guide = (ROOT / "docs/running/deploy.md").read_text()
+    guide = (ROOT / "docs/deploy/README.md").read_text()
     for command in re.findall(r"^python manage\.py (zzol_.*)", guide, re.MULTILINE):
         port = free_port()
         arguments = re.sub(r"\d{4}", str(port), command).split()

@@ -23,6 +23,7 @@ PAGES = (
     *(f"running/{page.name}" for page in (DOCS / "running").glob("*.md")),
     "operations.md",
     "reference/cli.md",
+    "reference/special-setups.md",
     "../zzol_relay/compat/UPGRADING.md",
 )
 UNITS = sorted((DOCS / "deploy").glob("*.service"))

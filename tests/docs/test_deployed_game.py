@@ -99,7 +99,7 @@ def test_the_redis_of_compose_needs_the_password_that_the_checklist_exports(tmp_
     def shell(line):
         return subprocess.run(["sh", "-c", line], cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
 
-    (export,) = re.findall("export ZZOL_REDIS_URL=.*", Page("running/deploy.md").text)
+    (export,) = re.findall("export ZZOL_REDIS_URL=.*", Page("deploy/README.md").text)
     url = shell(f"{export}; echo $ZZOL_REDIS_URL").stdout.strip()
     published = service["ports"][0].removesuffix(":6379")
     assert published in url

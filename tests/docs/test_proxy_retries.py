@@ -119,7 +119,7 @@ async def test_a_put_that_times_out_is_answered_with_504(name, tmp_path):
 
 
 async def test_nginx_resends_a_put_only_for_a_route_with_its_own_location(tmp_path):
-    (location,) = re.findall(r"(?s)```nginx\n(location /profile .*?)```", Page("running/proxies.md").text)
+    (location,) = re.findall(r"(?s)```nginx\n(location /profile .*?)```", Page("deploy/README.md").text)
     changes = {old: location + new for old, new in WITH_PAGES["nginx"].items()}
     async with backend("crash") as (port, received):
         with balancer("nginx", tmp_path, [port] * 3, changes) as proxy:
