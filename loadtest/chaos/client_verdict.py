@@ -116,7 +116,8 @@ class _ClientVerifier:
     def _needless_loads(self) -> Iterator[Finding]:
         """Find unjustified reloads.
 
-        Only two of the causes in docs/clients/recovery.md can occur in a run: lost commits, and an offset above the
+        Only two of the causes in docs/reference/hub-reference.md can occur in a run: lost commits, and an offset
+        above the
         channel's last sequence number.
 
         Until the relay has reconciled the setbacks, the hubs and the database disagree, so a client's position may be

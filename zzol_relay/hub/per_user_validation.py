@@ -6,7 +6,7 @@ reports each problem to operators as a ``Suspicion``, but never changes what cli
 
 Keys in the data may be user IDs, so a warning only quotes a key if it is a variant of the configured name.
 
-See ``docs/clients/private-data.md`` for where the warnings appear, and for the checks on declared event types.
+See ``docs/reference/hub-reference.md`` for where the warnings appear, and for the checks on declared event types.
 """
 
 from __future__ import annotations
