@@ -59,6 +59,7 @@ def serve(page, run_program, engine, relay_tables):
     execute(engine, "CREATE TABLE room (code VARCHAR(8) PRIMARY KEY)")
     execute(engine, "INSERT INTO room VALUES ('ABCD')")
     guide = page("guides/embedding.md")
+    guide.programs |= page("reference/frameworks.md").programs
     async_url = engine.url.set(drivername="mysql+aiomysql").render_as_string(hide_password=False)
 
     def start(application, **env):

@@ -184,7 +184,7 @@ def test_the_game_survives_the_standard_faults(project, monkeypatch):
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(version("starlette").startswith("0."), reason="its TestClient needs httpx in place of httpx2")
 def test_the_fixture_with_a_test_client_serves_several_tests(project):
-    (fixture,) = [code for _, code in Page("guides/testing.md")._snippets if "TestClient" in code]
+    (fixture,) = [code for _, code in Page("reference/testing-reference.md")._snippets if "TestClient" in code]
     (project.folder / "test_routes.py").write_text(WITH_A_TEST_CLIENT.format(fixture=fixture))
     # The guide's conftest.py would start servers of its own.
     (project.folder / "conftest.py").unlink()

@@ -58,17 +58,16 @@ async def test_state_machine(page, capsys):
 
 async def test_sqlalchemy_core_and_a_listener(page, engine, relay):
     execute(engine, "CREATE TABLE room (code VARCHAR(8))")
-    listener, core = page("reference/sessions.md"), page("guides/embedding.md")
+    sessions = page("reference/sessions.md")
     execute(engine, "CREATE TABLE shop_order (id INT AUTO_INCREMENT PRIMARY KEY)")
 
     class Order(declarative_base()):
         __tablename__ = "shop_order"
         id = Column(Integer, primary_key=True)
 
-    core.names |= {"engine": engine, "relay": relay, "text": text}
-    listener.names |= {"engine": engine, "relay": relay, "event": event, "sessionmaker": sessionmaker, "Order": Order}
-    await listener.run()
-    await core.run()
+    sessions.names |= {"engine": engine, "relay": relay, "text": text}
+    sessions.names |= {"event": event, "sessionmaker": sessionmaker, "Order": Order}
+    await sessions.run()
     assert column(engine, "SELECT channel FROM zzol_outbox_event ORDER BY id") == ["room:shop", "room:CORE"]
 
 

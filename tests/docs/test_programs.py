@@ -138,7 +138,7 @@ def test_flask_development_server(embedding, run_program, redis_client):
 @pytest.fixture
 def process_page(page, engine, relay_tables):
     execute(engine, "CREATE TABLE room (code VARCHAR(20) PRIMARY KEY)")
-    return page("reference/processes.md")
+    return page("reference/sessions.md")
 
 
 @pytest.mark.release

@@ -40,6 +40,7 @@ def test_missing_streams_say_what_to_do(request):
 @pytest.mark.timeout(300)
 def test_the_test_suite_of_the_page_passes(tmp_path):
     page = Page("guides/testing.md")
+    page.programs |= Page("reference/testing-reference.md").programs
     page.write_programs(tmp_path)
     (tmp_path / "pytest.ini").write_text("[pytest]\npythonpath = .\n", encoding="utf-8")
     (tmp_path / "test_z_clean.py").write_text(CLEAN_DATABASE, encoding="utf-8")

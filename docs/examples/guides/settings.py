@@ -1,4 +1,4 @@
-"""docs/reference/processes.md explains this file."""
+"""docs/reference/sessions.md explains this file."""
 
 from sqlalchemy import create_engine
 
