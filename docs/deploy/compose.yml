@@ -12,7 +12,7 @@ x-relay: &relay
   restart: unless-stopped
   stop_grace_period: 15s
 
-# Your own Python backend. docs/running/deploy.md shows how to build its image.
+# Your own Python backend. docs/deploy/README.md shows how to build its image.
 x-game: &game
   image: game
   profiles: [app]

@@ -1,6 +1,7 @@
 # Two replicas of your Python backend, plus the dashboard. First apply kubernetes.yml, which migrates the relay's tables
 # and can run your consumers.
-# docs/running/deploy.md shows how to build the image "game", and how your application serves the probes on port 9101.
+# docs/deploy/README.md shows how to build the image "game".
+# docs/running/deploy.md shows how your application serves the probes on port 9101.
 # Create two secrets, each with ZZOL_DATABASE_URL, ZZOL_REDIS_URL and FORWARDED_ALLOW_IPS (your gateway's pod network):
 # - "game": use the database user zzol_app, and add your own variables.
 # - "zzol-relay-dashboard": use the database user zzol_operator, and add ZZOL_DASHBOARD_PASSWORD.

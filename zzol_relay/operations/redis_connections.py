@@ -21,7 +21,7 @@ def connection_advice(running: Sequence[Instance]) -> str:
     return (
         f"{advice} The running processes need up to about {total:,} connections, including {of_consumers:,} for"
         " consumers. Add one per shard for each hub, and leave room for other Redis clients and for a rolling deploy."
-        " See docs/running/connections.md."
+        " See docs/reference/limits.md."
     )
 
 

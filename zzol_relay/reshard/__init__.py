@@ -87,6 +87,7 @@ the meantime, the shards are installed without them: the consumer groups are rec
 The tests are in ``tests/reshard/test_reshard*.py``. ``tests/app/test_deployment_view.py`` also reshards streams,
 including one with outbox dead letters.
 
-``docs/running/scaling.md`` covers the limitations, the causes of timeouts, and the privileges that the command needs in
+``docs/running/maintenance.md`` covers the limitations, the causes of timeouts, and the privileges that the command
+needs in
 addition to the operator privileges in ``docs/reference/grants.md``.
 """

@@ -10,5 +10,5 @@
 8. ``migrate``: creates and upgrades the tables. ``early_tables`` detects pre-release tables that need converting.
 9. ``sqlalchemy_private`` and ``driver_private``: access to the private APIs of SQLAlchemy and the drivers.
 
-``docs/running/connections.md`` lists all the timeouts.
+``docs/reference/limits.md`` lists all the timeouts.
 """

@@ -97,7 +97,7 @@ def _collation(facts: RiskFacts) -> Iterator[Risk]:
         f" {listed}"
     )
     fix = (
-        "read 'Repair the collation' in docs/running/migrations.md, then run 'ALTER TABLE <table> CONVERT TO CHARACTER"
+        "read 'Repair the collation' in docs/running/maintenance.md, then run 'ALTER TABLE <table> CONVERT TO CHARACTER"
         " SET utf8mb4 COLLATE utf8mb4_bin' for each of these tables"
     )
     yield Risk("collation", found, fix)

@@ -71,7 +71,7 @@ rows become pending and wait for it to end. ``reshard`` also runs the check itse
 To add a reason, return it from ``_refusal``, worded to follow "because". Invariant 5 then holds automatically.
 ``add_missing`` calls ``_refusal`` for each page of a shard's lost rows, and has their ``MissingEvent`` details if you
 need them. A reason applies from that page onward, so earlier pages are still resent. If you need another store, pass it
-in from ``recovery/recovery.py``. Add a row to "Losses that need an operator" in ``docs/running/failovers.md`` and a
+in from ``recovery/recovery.py``. Add a row to "Losses that need an operator" in ``docs/concepts/rare-limits.md`` and a
 test case to ``tests/recovery/losses/test_repair.py``.
 
 **Causes of a loss**
