@@ -103,11 +103,12 @@ SECTIONS = {
 
 
 def statements(page, heading):
-    """The points of the list below a heading, or the first cells of its table."""
+    """The first cells of the table below a heading, the points of its list, or else its bold phrases."""
     text = (ROOT / page).read_text(encoding="utf-8")
     section = text.partition(f"\n## {heading}\n")[2].partition("\n#")[0]
     rows = re.findall(r"(?m)^\| (.+?) \|", section)[1:]
-    return rows or re.findall(r"(?m)^- \**(.+)", section)
+    bold = [phrase[0].upper() + phrase[1:] for phrase in re.findall(r"\*\*(.+?)\*\*", section)]
+    return rows or re.findall(r"(?m)^- \**(.+)", section) or bold
 
 
 @functools.cache
