@@ -71,3 +71,35 @@ async def test_a_call_from_another_loop_returns_once_it_has_had_its_effect(backe
     await asyncio.to_thread(on_other_loop)
     members = [member for room in "AB" for member in served.hub.members(f"room:{room}") if not member.client.closed]
     assert len(members) == {"subscribe": 2, "refresh": 1, "unblock": 1}.get(call, 0)
+
+
+async def test_a_task_that_a_connect_does_not_await_waits_for_its_subscription(backend):
+    tasks = []
+
+    async def welcome():
+        await served.hub.subscribe("room:A", "ann")
+        return len(served.hub.members("room:A"))
+
+    async def subscribe(member):
+        if member.channel.startswith("user:#"):
+            tasks.append(asyncio.create_task(welcome()))
+            await until(lambda: served.hub._directives._queues)
+            await asyncio.wait(tasks, timeout=0.05)
+        return True
+
+    served = await backend.serve(subscribe=subscribe, rules={"user": Rules(personal=True)})
+    await player(served)
+    assert await tasks[0] == 1
+
+
+async def test_tasks_that_a_connect_awaits_delay_it_only_once(backend, monkeypatch):
+    async def subscribe(member):
+        if member.channel.startswith("user:#"):
+            for room, limit in (("A", 1.0), ("B", 2 * MAX_WAIT)):
+                monkeypatch.setattr(directives, "_LOCAL_EXECUTION_TIMEOUT_SECONDS", limit)
+                await asyncio.gather(served.hub.subscribe(f"room:{room}", "ann"))
+        return True
+
+    served = await backend.serve(subscribe=subscribe, rules={"user": Rules(personal=True)})
+    await asyncio.wait_for(player(served), MAX_WAIT)
+    await until(lambda: served.hub.members("room:A") and served.hub.members("room:B"))

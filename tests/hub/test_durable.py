@@ -582,6 +582,30 @@ async def test_too_many_direct_events_after_a_snapshot_do_not_prevent_the_join(b
     assert list(map(int, ann.data)) == list(range(201 - len(ann.data), 201))
 
 
+@pytest.mark.extended
+async def test_direct_events_in_many_rooms_do_not_prevent_a_connect(backend, redis_client, no_checks):
+    rooms = "ABCDEFGH"
+    firsts = {f"room:{room}": add(redis_client, room, *["x" * 1000] * 100)[0] for room in rooms}
+    server = await backend.serve(
+        snapshot=lambda member: Snapshot("state", firsts[member.channel]), max_buffered=131_072, max_data=2000
+    )
+    ann = await server.open()
+    reply = await ann.ask("connect", token=TOKENS.issue("ann", channels=list(firsts)))
+    assert sorted(reply["subs"]) == sorted(firsts)
+
+
+@pytest.mark.extended
+async def test_a_search_that_found_no_direct_events_is_not_repeated(backend, redis_client, no_checks, monkeypatch):
+    searches = []
+    search = HubShard.history
+    monkeypatch.setattr(HubShard, "history", lambda *given, **more: searches.append(1) or search(*given, **more))
+    first, _ = add(redis_client, NEIGHBOUR, "first", "other")
+    server = await backend.serve(snapshot=lambda member: Snapshot("state", first))
+    for user in ("ann", "bob"):
+        await server.peer("A", user=user)
+    assert searches == [1]
+
+
 # History
 
 

@@ -19,7 +19,7 @@ from typing import Any, Self
 from websockets.asyncio.server import ServerConnection
 
 from zzol_relay.base.background.callables import warn_if_async
-from zzol_relay.base.background.loop_calls import OwnerLoop, require_loop
+from zzol_relay.base.background.loop_calls import OwnerLoop, is_blocked, require_loop
 from zzol_relay.base.background.loop_origin import LoopOrigin
 from zzol_relay.base.background.loops import LoopHealth, repeat
 from zzol_relay.base.background.stopping import shield_from_cancel_scopes
@@ -687,10 +687,13 @@ class Hub:
         origin = self._origin
         try:
             async with asyncio.timeout(self.limits.command_timeout):
-                if origin and origin.runs_in_another_thread and not self._rooms.shard_of(channel).position:
-                    # If the shard's reader started on the caller's loop, clients would get no events once that ends.
-                    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(read(), origin.loop))
-                return await read()
+                if not origin or not origin.runs_in_another_thread:
+                    return await read()
+                # The rooms belong to the hub's loop, but that loop may be blocked waiting for the caller. A shard's
+                # reader must start there in any case, or clients would get no events once the caller's loop ends.
+                if self._rooms.shard_of(channel).position and await is_blocked(origin.loop):
+                    return await read()
+                return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(read(), origin.loop))
         except TimeoutError:
             raise BrokerUnavailableError(f"the history of {channel} could not be read in time; try again") from None
 

@@ -16,15 +16,15 @@ import os
 import secrets
 import time
 import uuid
+import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from zzol_relay.base.background.tasks import TaskSet
 from zzol_relay.base.background.user_code import raise_if_cancelled
-from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.telemetry import HubRefused, Observer
 from zzol_relay.hub.client import Client, Member, current_command
@@ -43,7 +43,6 @@ from zzol_relay.hub.wire.protocol import as_json
 
 _log = get_logger("zzol_relay.hub")
 
-T = TypeVar("T")
 User = str | int | uuid.UUID
 """A user ID. Integers and UUIDs are converted to strings."""
 
@@ -117,6 +116,7 @@ class Directives:
         self._executed_early: deque[str] = deque(maxlen=_MAX_EXECUTED_EARLY)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = 0
+        self._delayed_connects: weakref.WeakSet[asyncio.Event] = weakref.WeakSet()
 
     def start(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -149,7 +149,7 @@ class Directives:
         user: User | None,
         client: str | None,
         options: Options,
-        position: Callable[[], Coroutine[Any, Any, tuple[int, str]]],
+        position: Callable[[], Awaitable[tuple[int, str]]],
     ) -> None:
         directive = self._directive("subscribe", user, client, name)
         user = directive.user
@@ -167,7 +167,7 @@ class Directives:
             raise RefusedError(text, ErrorCode.LIMIT_EXCEEDED)
         if options.expires:
             _check_future(options.expires)
-        offset, epoch = await self._on_own_loop(position())
+        offset, epoch = await position()
         if type(offset) is not int or not 0 <= offset < 1 << 53 or not isinstance(epoch, str):
             raise ValueError("since must be an offset and an epoch, as history() returns them")
         present = self._subscriptions.stored_options(user, directive.channel)
@@ -300,17 +300,6 @@ class Directives:
         is_running = self._loop is not None and self._loop.is_running() and self._pid == os.getpid()
         return self._loop if is_running else None
 
-    async def _on_own_loop(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run ``work``, which uses the hub's rooms, on the hub's loop even if the caller is on another."""
-        loop = self._running_loop()
-        if loop is None or loop is asyncio.get_running_loop():
-            return await work
-        try:
-            async with asyncio.timeout(self._limits.command_timeout):
-                return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
-        except TimeoutError:
-            raise BrokerUnavailableError("the hub's event loop did not answer in time; find what blocks it") from None
-
     async def _wait_for_execution(self, directive: Directive, echo: asyncio.Future[_Work]) -> None:
         deadline = time.monotonic() + _LOCAL_EXECUTION_TIMEOUT_SECONDS
         await asyncio.wait((echo,), timeout=_LOCAL_EXECUTION_TIMEOUT_SECONDS)
@@ -322,12 +311,22 @@ class Directives:
             return
         work = echo.result()
         connecting = self._subscriptions.connecting
-        if any(client in connecting for client in work) and any(_is_caller(client) for client in connecting):
-            # A client's directives wait for its connect. That connect may be waiting for the caller, either directly or
-            # because its own callback is waiting for the caller's client.
+        own_connect = self._connect_of_caller() if any(client in connecting for client in work) else None
+        # A client's directives wait for its connect, which may be waiting for the caller: either directly, or because
+        # its own callback is waiting for the caller's client. That is certain if the caller is the callback. A task
+        # that the callback has started may or may not be awaited, so we find out by waiting once.
+        is_callback = asyncio.current_task() in self._subscriptions.joining_tasks
+        if own_connect is not None and (is_callback or own_connect in self._delayed_connects):
             work = {client: task for client, task in work.items() if client not in connecting}
-        if work:
-            await asyncio.wait(work.values(), timeout=deadline - time.monotonic())
+        if not work:
+            return
+        _, unfinished = await asyncio.wait(work.values(), timeout=deadline - time.monotonic())
+        if own_connect is not None and unfinished:
+            self._delayed_connects.add(own_connect)
+
+    def _connect_of_caller(self) -> asyncio.Event | None:
+        connecting = self._subscriptions.connecting
+        return next((ended for client, ended in connecting.items() if _is_caller(client)), None)
 
     # Executing directives
 

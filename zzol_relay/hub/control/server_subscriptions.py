@@ -97,6 +97,8 @@ class ServerSubscriptions:
         """Connected and connecting clients, keyed by user ID."""
         self.connecting: dict[Client, asyncio.Event] = {}
         """Clients that are still joining their initial channels, each with an event that is set when it finishes."""
+        self.joining_tasks: set[asyncio.Task[Any] | None] = set()
+        """The tasks that are joining a client to a room, and so may run the application's callbacks."""
         self.on_admitted: Callable[[Client], None] = lambda client: None
         """Called for each client as soon as directives can reach it."""
         self._rooms = rooms
@@ -356,7 +358,14 @@ class ServerSubscriptions:
                 raise _EndedError
             send_reply(given | result)
 
-        enter = functools.partial(self._membership.enter, member, request, reply_unless_ended)
+        async def enter() -> None:
+            task = asyncio.current_task()
+            self.joining_tasks.add(task)
+            try:
+                await self._membership.enter(member, request, reply_unless_ended)
+            finally:
+                self.joining_tasks.discard(task)
+
         if self._membership.awaits_callbacks:
             await run_owned(enter)
         else:

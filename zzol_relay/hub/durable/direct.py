@@ -43,10 +43,13 @@ class Arrivals:
     start: str
     events: list[DirectEvent] = dataclasses.field(default_factory=list)
 
-    async def extend_back(self, shard: HubShard, key: str, entry_id: str) -> None:
-        """Add the direct events between ``entry_id`` and ``start``, as far as Redis can supply them."""
+    async def extend_back(self, shard: HubShard, key: str, entry_id: str) -> bool:
+        """Add the direct events between ``entry_id`` and ``start``, as far as Redis can supply them.
+
+        Return True if Redis was searched, and had none.
+        """
         if not self.start or entry_order(entry_id) >= entry_order(self.start):
-            return
+            return False
         try:
             async with asyncio.timeout(_READ_TIMEOUT_SECONDS):
                 past = await shard.history(key, entry_id, self.start, partial=True)
@@ -55,7 +58,7 @@ class Arrivals:
                 "Redis is unavailable or slow, so a client may miss direct events that follow its snapshot",
                 extra={"stream": shard.stream},
             )
-            return
+            return False
         earlier = []
         head = 0
         for each in past.items:
@@ -68,6 +71,7 @@ class Arrivals:
         # The room holds back some entries to verify them, so it may have collected a few from before the start.
         later = [each for each in self.events if not is_included(each.entry_id, self.start)]
         self.events = earlier + later
+        return not earlier
 
     def after(self, entry_id: str, number: int) -> list[DirectEvent]:
         """Return the events missing from a state that includes ``entry_id`` and the numbers up to ``number``."""
@@ -89,12 +93,12 @@ def newest_that_fit(events: Sequence[DirectEvent], max_size: int, stream: str) -
     size = 0
     for count, event in enumerate(reversed(events)):
         size += event.publication.size
-        if count and size > max_size:
+        if size > max_size and (count or max_size <= 0):
             _log.warning(
                 "too many direct events follow a client's initial state, so the client misses the oldest ones",
                 extra={"stream": stream},
             )
-            return events[-count:]
+            return events[len(events) - count :]
     return events
 
 

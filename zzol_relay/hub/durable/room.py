@@ -212,12 +212,19 @@ class DurableRoom(Room):
     async def _start_after_state(self, joining: Joining, state: _FirstState, how: How) -> Start:
         """Build a ``Start`` containing the client's state, and the direct events that the state lacks."""
         arrivals = self._arrivals[joining.member]
-        await arrivals.extend_back(self.shard, self.key, state.entry_id)
+        found_none = await arrivals.extend_back(self.shard, self.key, state.entry_id)
+        if found_none and self._no_direct_after == arrivals.start:
+            # Spare the next client the same search.
+            self._no_direct_after = state.entry_id
         state_size = len(state.content.get("data", b""))
         direct_size = sum([each.publication.size for each in arrivals.after(state.entry_id, state.number)])
         await joining.wait_for_turn(state_size + min(direct_size, self.log.max_size))
         self.check_not_lost()
         space = self.log.max_size - state_size
+        client = joining.member.client
+        if not client.connected:
+            # Everything that a connecting client's rooms send is buffered until it has joined the last of them.
+            space = min(space, self.log.max_size // 2 - client.unsent)
         direct = newest_that_fit(arrivals.after(state.entry_id, state.number), space, self.shard.stream)
         space -= sum([each.publication.size for each in direct])
         # Send the recorded events along, so that direct events don't overtake them. Leave a large backlog to the
