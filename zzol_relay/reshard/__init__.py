@@ -88,6 +88,5 @@ The tests are in ``tests/reshard/test_reshard*.py``. ``tests/app/test_deployment
 including one with outbox dead letters.
 
 ``docs/running/maintenance.md`` covers the limitations, the causes of timeouts, and the privileges that the command
-needs in
-addition to the operator privileges in ``docs/reference/grants.md``.
+needs in addition to the operator privileges in ``docs/reference/grants.md``.
 """
