@@ -117,8 +117,7 @@ class _ClientVerifier:
         """Find unjustified reloads.
 
         Only two of the causes in docs/reference/hub-reference.md can occur in a run: lost commits, and an offset
-        above the
-        channel's last sequence number.
+        above the channel's last sequence number.
 
         Until the relay has reconciled the setbacks, the hubs and the database disagree, so a client's position may be
         rejected several times. A position obtained later may be rejected only because of a new epoch.

@@ -57,8 +57,8 @@ To add a reason:
    ``UnsubscribeCode.SUBSCRIBE_AGAIN``, as ``Room.close`` does. ``missed_since`` must then return the reason when the
    client resubscribes.
 5. Document it in the list above, under the ``how`` label in ``docs/reference/metrics.md``, and in
-   ``docs/clients/recovery.md``. Check ``docs/tutorials/start.md``, which summarizes how far back each kind of stream
-   can recover. If you need a new limit, add a field to ``hub.limits.Limits`` and regenerate
+   ``docs/reference/hub-reference.md``. Check ``docs/tutorials/start.md``, which summarizes how far back each kind of
+   stream can recover. If you need a new limit, add a field to ``hub.limits.Limits`` and regenerate
    ``docs/reference/settings.md`` as described in ``CONTRIBUTING.md``.
 6. Add a test to ``tests/hub/test_recovery.py`` or ``tests/hub/test_durable.py``.
 
