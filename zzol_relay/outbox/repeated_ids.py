@@ -12,6 +12,18 @@ _DERIVED_UUID_VERSION = 5
 """The UUID version that ``Event.reply`` generates. Applications may derive their own IDs the same way."""
 
 
+def repeated_timer_id(event_id: uuid.UUID, problem: str) -> InvalidEventError:
+    """Build the error for a scheduled event.
+
+    It doesn't advise a new ID, because applications often reuse an ID on purpose so that a timer is set only once.
+    """
+    return InvalidEventError(
+        "event_id",
+        f"{event_id} {problem}, and an ID can be used only once. If this is the same timer, don't schedule it again."
+        " For an event that repeats on a schedule, use relay.recurring()",
+    )
+
+
 def repeated_id(event_id: uuid.UUID, problem: str) -> InvalidEventError:
     reason = f"{event_id} {problem}"
     if event_id.version == _DERIVED_UUID_VERSION:

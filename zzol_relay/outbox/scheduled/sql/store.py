@@ -18,7 +18,7 @@ from zzol_relay.base.database.connections.one_trip import change_in_one_trip
 from zzol_relay.base.database.dialect import seconds_since, utc_after, utc_now
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.outbox.ordering import OutgoingEvent
-from zzol_relay.outbox.repeated_ids import repeated_id
+from zzol_relay.outbox.repeated_ids import repeated_timer_id
 from zzol_relay.outbox.sql.prepared import PreparedSql
 
 
@@ -64,7 +64,7 @@ class ScheduledStore:
             # Keep the payload, which is one of the parameters, out of the application's logs.
             error.hide_parameters = True
             if isinstance(error, IntegrityError):
-                raise repeated_id(row.event_id, "was scheduled before; use a new id") from error
+                raise repeated_timer_id(row.event_id, "was scheduled before") from error
             raise
 
     def cancel(self, connection: Connection, event_id: uuid.UUID) -> bool:
