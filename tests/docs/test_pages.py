@@ -76,6 +76,16 @@ async def test_the_snippets_in_the_projections_guide_run(page, capsys, relay_tab
     assert capsys.readouterr().out == "accepted 30\nsold for 30\n"
 
 
+async def test_recurring_events(page, engine, relay, make_relay):
+    scheduled = page("guides/scheduled.md")
+    scheduled.names |= {"engine": engine, "relay": relay, "Session": Session}
+    await scheduled.run()
+    execute(engine, "CREATE TABLE daily_quest (started_at DATETIME)")
+    await scheduled.names["test_daily_reset"](
+        make_relay(engine, [Stream(name="jobs", groups=True)], start=False), engine
+    )
+
+
 async def test_scheduled_events(page, engine, relay):
     scheduled = page("guides/scheduled.md")
     scheduled.names |= {"engine": engine, "relay": relay, "Session": Session}

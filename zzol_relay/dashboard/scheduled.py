@@ -1,4 +1,4 @@
-"""The page that lists scheduled events."""
+"""The page that lists scheduled and recurring events."""
 
 from __future__ import annotations
 
@@ -29,7 +29,12 @@ class ScheduledPages:
         rows = await self._site.fetch(self._site.parts.scheduled.waiting, search, offset, _PAGE_SIZE + 1)
         events = [(str(uuid.UUID(bytes=bytes(row.event_id))), row) for row in rows[:_PAGE_SIZE]]
         later = urlencode({"q": search, "from": offset + _PAGE_SIZE}) if len(rows) > _PAGE_SIZE else ""
-        return self._site.render(request, "scheduled.html", viewer, events=events, q=search, offset=offset, later=later)
+        schedules = [] if offset else await self._site.fetch(self._site.parts.recurring)
+        if search:
+            schedules = [each for each in schedules if search in (each.definition.channel, each.definition.type)]
+        return self._site.render(
+            request, "scheduled.html", viewer, events=events, schedules=schedules, q=search, offset=offset, later=later
+        )
 
     async def cancel(self, request: Request, viewer: Viewer, form: Form) -> Response:
         cancel, event_id = self._site.parts.scheduled.cancel_as, parse_event_id(form.get("id"))

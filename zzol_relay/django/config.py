@@ -20,10 +20,11 @@ from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.telemetry import Observer
 from zzol_relay.django.live_server import live_server_id
 from zzol_relay.django.private import in_tests
+from zzol_relay.outbox.recurring.schedule import Schedule, read_schedules
 
 SETTING = "ZZOL_RELAY"
 LAYER_BACKEND = "zzol_relay.django.channels.ChannelLayer"
-_OWN_KEYS = ("database", "streams", "worker", "autostart", "observers")
+_OWN_KEYS = ("database", "streams", "worker", "autostart", "observers", "recurring")
 _LAYER_ORDERS = ("global", "group")
 _real_names: dict[str, object] = {}
 
@@ -38,6 +39,7 @@ class Config:
     worker: bool
     autostart: bool
     observers: tuple[Observer, ...]
+    recurring: tuple[Schedule, ...] = ()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -145,12 +147,14 @@ def _config(values: dict[str, Any], testing: bool) -> Config:
     alias = values.pop("database", DEFAULT_DB_ALIAS)
     if not isinstance(alias, str) or alias not in connections.settings:
         raise ConfigurationError(f"database must be one of the aliases in DATABASES: {', '.join(connections.settings)}")
+    streams = by_name(_streams(values.pop("streams", ())))
     return Config(
         database=alias,
-        streams=by_name(_streams(values.pop("streams", ()))),
+        streams=streams,
         worker=read("worker", values.pop("worker", True), bool),
         autostart=read("autostart", values.pop("autostart", not testing), bool),
         observers=tuple(map(_observer, _listed("observers", values.pop("observers", ())))),
+        recurring=read_schedules("recurring", values.pop("recurring", ()), streams),
         settings=Settings.load(**values, database_url=""),
     )
 

@@ -155,6 +155,10 @@ def _make(config: Config, worker: bool | None) -> _CachedRelay:
         worker=config.worker if worker is None else worker,
     )
     _declare_types(relay)
+    for schedule in config.recurring:
+        process_of(relay).add_schedule(schedule)
+    # Tests must not depend on the time of day.
+    process_of(relay).declared_schedules.are_enabled = not in_tests()
     for stream in layer_streams():
         process_of(relay).adapter_streams.add_adapter(stream, LAYER_BACKEND)
     for listener in tuple(relay_listeners):

@@ -23,6 +23,7 @@ from zzol_relay.base.events.event import Event
 from zzol_relay.consumers.consumer import Handler, timeout_needs_async
 from zzol_relay.flask.contexts import in_app_context, session_class_of
 from zzol_relay.flask.lifecycle import DeclaredListener, Lifecycle
+from zzol_relay.outbox.recurring.schedule import new_schedule
 from zzol_relay.outbox.target import Target
 from zzol_relay.subscriptions.subscription import Listener, Loss
 
@@ -166,6 +167,11 @@ class FlaskRelay:
     def declare(self, stream: str, /, **types: Any) -> None:
         """Declare a stream's event types, like ``Relay.declare``. Call this before declaring its consumers."""
         self._add(lambda lifecycle: lifecycle.relay.declare(stream, **types))
+
+    def recurring(self, channel: str, type: str, data: Any = None, *, cron: str, timezone: str = "UTC") -> None:
+        """Record an event on a cron schedule, like ``Relay.recurring``, in each process whose relay has started."""
+        schedule = new_schedule(channel, type, data, cron=cron, timezone=timezone)
+        self._add(lambda lifecycle: process_of(lifecycle.relay).add_schedule(schedule))
 
     def include_name(self, name: str | None, kind: Any, parents: Any) -> bool:
         """Keep ``flask db migrate`` from dropping the relay's tables.

@@ -33,7 +33,7 @@ These modules control when the poller runs and which rows it claims:
 4. ``stale_lease_recovery`` releases the claims of dead pollers.
 
 ``outbox`` wires the components together and lists their background jobs. ``scheduled`` moves scheduled events to the
-outbox when they are due.
+outbox when they are due, and ``recurring`` schedules the occurrences of recurring events.
 
 The outbox imports no other feature. ``recovery``, which handles data loss in Redis or the database, plugs in only
 through ``safeguards``. Old rows are deleted by ``cleanup``.

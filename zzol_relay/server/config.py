@@ -21,6 +21,7 @@ from zzol_relay.hub.backend.calls import check_backend
 from zzol_relay.hub.limits import with_stable_pickles
 from zzol_relay.hub.rules import HistorySize, Joins, Publishers, Rulebook, Rules, Subscribers
 from zzol_relay.hub.wire.origins import checked_origins
+from zzol_relay.outbox.recurring.schedule import Schedule, read_schedules
 from zzol_relay.server.webhooks import ServedWebhook, load_webhook
 
 Port = Annotated[int, Meta(ge=0, le=65535)]
@@ -79,6 +80,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     default_stream: str | None = None
     streams: dict[str, ServedStream] = {}
     webhooks: dict[str, ServedWebhook] = {}
+    recurring: tuple[Schedule, ...] = ()
     backend: dict[str, Any] = {}
     """The arguments of ``Backend``, except its secret."""
     limits: ServerLimits = ServerLimits()
@@ -119,7 +121,7 @@ def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> L
     field_types = get_type_hints(ServerLimits)
     check_names("[limits]", limits, field_types)
     limits = {name: read_limit(name, value, whole=field_types[name] is not float) for name, value in limits.items()}
-    tables = {"streams", "webhooks", "backend", "limits"}
+    tables = {"streams", "webhooks", "recurring", "backend", "limits"}
     plain = {name: values[name] for name in values.keys() & set(Config.__struct_fields__) - tables}
     if isinstance(plain.get("host"), str):
         plain["host"] = unwrapped(plain["host"]).strip("[]")
@@ -132,6 +134,7 @@ def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> L
         backend=backend,
         streams=streams,
         webhooks=webhooks,
+        recurring=read_schedules("[[recurring]]", values.get("recurring", ()), streams),
         limits=ServerLimits(**limits),
         with_empty_per_user=frozenset(with_empty_per_user),
     )

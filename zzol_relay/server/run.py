@@ -62,6 +62,8 @@ async def _serve(settings: Settings, config: LoadedConfig, dev: bool) -> None:
     stopping = _stop_on_signal()
     relay = Relay(settings.database_url, config.streams.values(), settings=settings)
     declare_webhooks(relay, config.webhooks)
+    for schedule in config.recurring:
+        process_of(relay).add_schedule(schedule)
     metrics = Metrics().attach(relay)
     hub = _make_hub(relay, config, dev)
     api = Api(Calls(relay, hub, config), api_keys(settings, dev=dev), config.limits)

@@ -125,6 +125,8 @@ def zzol_relay(
     options = {"key_prefix": f"test-{uuid.uuid4().hex[:12]}", "redis_url": zzol_redis.url} | zzol_settings
     relay = Relay(zzol_engine, zzol_streams, settings=Settings.load({}, **options))
     process_of(relay).consumers.async_engine = functools.cache(lambda: _async_twin(zzol_engine))
+    # Tests must not depend on the time of day.
+    process_of(relay).declared_schedules.are_enabled = False
     yield relay
     relay.stop()
 

@@ -12,6 +12,7 @@ import time
 from collections.abc import Collection
 from contextlib import nullcontext
 from datetime import timedelta
+from unittest import mock
 
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
@@ -28,7 +29,7 @@ async def pass_time(relay: Relay, seconds: float, *, timeout: float = 10.0) -> N
 
     Events that become due are published in due-time order. After each one, the relay's consumers run as in
     ``run_consumers``, so an event that a handler schedules also fires if it is due within ``seconds``. Neither
-    ``datetime.now()`` nor the database's clock is affected.
+    ``datetime.now()`` nor the database's clock is affected, and recurring events don't occur.
 
     Raises ``AssertionError`` if a handler fails, or if a single step takes longer than ``timeout`` seconds.
     """
@@ -37,7 +38,8 @@ async def pass_time(relay: Relay, seconds: float, *, timeout: float = 10.0) -> N
     process = process_of(relay)
     process.reopen()
     consumers = process.consumers
-    with running_clock(), holding_timers(process.scheduled, process.database):
+    without_recurring_events = mock.patch.object(process.declared_schedules, "are_enabled", False)
+    with running_clock(), holding_timers(process.scheduled, process.database), without_recurring_events:
         timers = await asyncio.to_thread(read_timers, process.database)
         due = {id_: timer.left for id_, timer in timers.items()}
         # Handle outstanding events first, because their handlers may schedule timers.

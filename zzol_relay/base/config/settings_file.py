@@ -32,6 +32,7 @@ SERVER_KEYS = (
     "default_stream",
     "streams",
     "webhooks",
+    "recurring",
     "backend",
     "limits",
 )

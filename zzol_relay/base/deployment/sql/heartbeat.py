@@ -162,6 +162,8 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     """The process's Redis URL with the password removed, for display to operators."""
     ignoring: Sequence[str] = ()
     """The consumers that ignore most entries of a busy stream."""
+    recurring: Mapping[str, str] = {}
+    """The cron expression and time zone of each recurring event that the process declares."""
 
     @classmethod
     def read(cls, stored: Mapping[str, Any]) -> Heartbeat:
