@@ -22,7 +22,7 @@ from tests.support.network import network  # noqa: F401 - a fixture
 from tests.support.outbox import column, execute
 from tests.support.streams import entries
 from tests.support.waiting import wait_until
-from zzol_relay import ConfigurationError, RejectedError, UnknownStreamError
+from zzol_relay import ConfigurationError, DeadLetterFilter, RejectedError, UnknownStreamError
 from zzol_relay.core.telemetry import ConsumerFailed, ConsumerHandled
 from zzol_relay.django import consumer, get_relay, record
 
@@ -365,3 +365,23 @@ def test_a_consumer_continues_when_its_privileges_return(project, configure, eng
 
     execute(engine, f"GRANT INSERT, UPDATE ON `{url.database}`.* TO {user}")
     wait_until(lambda: names(engine) == ALL)
+
+
+def test_a_consumer_has_its_own_delays_and_copies_its_dead_letters(project, redis_client, engine):
+    project(**OUTBOX | {"streams": {"orders": {"groups": True}, "unpaid": {"groups": True}}})
+    with pytest.raises(UnknownStreamError):
+        consumer("billing", stream="orders", dead_letter_stream="unpayed")(lambda event: None)
+
+    def handler(event):
+        Order.objects.create(name="rolled back")
+        fail()
+
+    add_numbers(redis_client, "A", [1])
+    relay = start(handler, max_attempts=2, retry_delay="1h", retry_delay_max="2h", dead_letter_stream="unpaid")
+    relay.facts.wait_for(ConsumerFailed)
+    waits = "SELECT TIMESTAMPDIFF(MINUTE, last_at, next_at) FROM zzol_relay_failure"
+    assert column(engine, waits)[0] >= 30
+    relay.retries.retry(DeadLetterFilter())
+    wait_until(lambda: group_is_done(redis_client))
+    assert column(engine, "SELECT channel FROM zzol_outbox_scheduled") == ["unpaid:A"]
+    assert names(engine) == []

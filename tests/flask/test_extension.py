@@ -28,7 +28,7 @@ def db():
 
 @pytest.fixture
 def relay(db):
-    return FlaskRelay(db, [ORDERS, Stream(name="room")])
+    return FlaskRelay(db, [ORDERS, Stream(name="room"), Stream(name="unpaid", groups=True)])
 
 
 @pytest.fixture
@@ -84,6 +84,18 @@ def test_db_session_is_the_transaction_of_the_handler(db, relay, create_app, eng
     assert seen == [(True, "red", False, count) for count in (0, 2, 2)]
     assert column(engine, "SELECT id FROM bill ORDER BY id") == [1, 3, 10, 30]
     assert committed == forwarded == [1, 3]
+
+
+def test_a_consumer_copies_its_dead_letters(relay, create_app, engine, redis_client):
+    @relay.consumer("billing", stream="orders", max_attempts=2, retry_delay="10ms", dead_letter_stream="unpaid")
+    def handle(session, event):
+        raise ValueError("the bank is closed")
+
+    create_app()
+    relay.start()
+    add_numbers(redis_client, "A", [1])
+    wait_until(lambda: group_is_done(redis_client))
+    assert column(engine, "SELECT channel FROM zzol_outbox_scheduled") == ["unpaid:A"]
 
 
 @pytest.mark.extended

@@ -85,6 +85,7 @@ class Consumer:
     max_attempts: int | None = None
     retry_delay: float | str | None = None
     retry_delay_max: float | str | None = None
+    dead_letter_stream: Stream | None = None
     own_transaction: bool = False
     linger: float = 0.0
     timeout: float | None = None
@@ -129,11 +130,12 @@ class Consumer:
                 " if you have a sessionmaker, pass its attribute class_;"
                 " with Flask-SQLAlchemy, use zzol_relay.flask.FlaskRelay instead"
             )
-        if not self.stream.groups:
-            raise ConfigurationError(
-                f"consumer {self.name!r}: declare Stream(name={self.stream.name!r}, groups=True) in every process;"
-                " otherwise entries can be trimmed before the consumer has read them"
-            )
+        for stream in (self.stream, self.dead_letter_stream):
+            if stream is not None and not stream.groups:
+                raise ConfigurationError(
+                    f"consumer {self.name!r}: declare Stream(name={stream.name!r}, groups=True) in every process;"
+                    " otherwise entries can be trimmed before the consumer has read them"
+                )
         self._warn_of_unknown_choices()
 
     def _warn_of_unknown_choices(self) -> None:
@@ -221,6 +223,24 @@ class Consumer:
             return False
         newest = self.versions.get(event.type)
         return newest is None or event.schema_version <= newest
+
+
+def refuse_cycle(consumer: Consumer, others: Collection[Consumer]) -> None:
+    """Raise ``ConfigurationError`` if copies of the consumer's dead letters could return to its own stream."""
+    if consumer.dead_letter_stream is None:
+        return
+    paths = [[consumer.stream.name, consumer.dead_letter_stream.name]]
+    while paths:
+        path = paths.pop()
+        if path[-1] == consumer.stream.name:
+            raise ConfigurationError(
+                f"consumer {consumer.name!r}: dead_letter_stream forms a cycle ({' -> '.join(path)}), so a failing"
+                " event would be copied forever; choose another stream"
+            )
+        # This ends, because the other consumers have passed the same check.
+        for other in others:
+            if other.stream.name == path[-1] and other.dead_letter_stream is not None:
+                paths.append([*path, other.dead_letter_stream.name])
 
 
 def timeout_needs_async(name: str) -> ConfigurationError:

@@ -11,6 +11,7 @@ from typing import Any, Literal, TypeVar
 from asgiref.sync import iscoroutinefunction
 
 from zzol_relay.base.background.callables import without_partials
+from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.errors import ConfigurationError, UnknownStreamError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.consumer import Consumer, UnknownPolicy, known_types
@@ -42,6 +43,7 @@ def consumer(
     max_attempts: int | None = None,
     retry_delay: float | str | None = None,
     retry_delay_max: float | str | None = None,
+    dead_letter_stream: str | None = None,
     own_transaction: bool = False,
     linger: float = 0.0,
     timeout: None = None,
@@ -65,13 +67,8 @@ def consumer(
     def declare(handler: H) -> H:
         alias = alias_of(using, stream)
         streams = configs()[alias].streams
-        if stream not in streams:
-            raise UnknownStreamError(stream, tuple(streams))
-        if not streams[stream].groups:
-            raise ConfigurationError(
-                f'consumer {name!r}: in {SETTING}, write "streams": {{"{stream}": {{"groups": True}}}};'
-                " otherwise entries can be trimmed before the consumer has read them"
-            )
+        source = _stream_with_groups(name, stream, streams)
+        target = None if dead_letter_stream is None else _stream_with_groups(name, dead_letter_stream, streams)
         _check_handler(name, handler)
         if name in declared:
             raise ConfigurationError(f"consumer {name!r} is declared twice")
@@ -86,7 +83,7 @@ def consumer(
         )
         declared[name] = alias, Consumer(
             name=name,
-            stream=streams[stream],
+            stream=source,
             handler=_WithoutSession(handler),
             types=handling.types,
             versions=dict(versions or {}),
@@ -100,6 +97,7 @@ def consumer(
             max_attempts=max_attempts,
             retry_delay=retry_delay,
             retry_delay_max=retry_delay_max,
+            dead_letter_stream=target,
             own_transaction=own_transaction,
             linger=linger,
             timeout=timeout,
@@ -120,6 +118,17 @@ class _WithoutSession:
 
     def __call__(self, session: object, event: InboundEvent) -> Any:
         return self.func(event)
+
+
+def _stream_with_groups(name: str, stream: str, streams: Mapping[str, Stream]) -> Stream:
+    if stream not in streams:
+        raise UnknownStreamError(stream, tuple(streams))
+    if not streams[stream].groups:
+        raise ConfigurationError(
+            f'consumer {name!r}: in {SETTING}, write "streams": {{"{stream}": {{"groups": True}}}};'
+            " otherwise entries can be trimmed before the consumer has read them"
+        )
+    return streams[stream]
 
 
 def _check_handler(name: str, handler: Callable[..., Any]) -> None:

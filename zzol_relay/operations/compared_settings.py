@@ -35,7 +35,7 @@ MUST_AGREE: Mapping[Scope, tuple[str, ...]] = {
     Scope.SAME_STREAM: ("durable", "keep"),
     Scope.SAME_CONSUMER: (
         "stream", "types", "unknown", "on_gap", "on_dead_letter", "on_replay", "max_attempts", "retry_delay",
-        "retry_delay_max",
+        "retry_delay_max", "dead_letter_stream",
     ),
     Scope.STORED: (*SETTINGS, "per_user"),
 }  # fmt: skip
@@ -76,6 +76,8 @@ def _option(consumer: Consumer, name: str, settings: Settings) -> Any:
     if name == "types":
         # With unknown="leave", the types may differ: this process leaves unknown types for another one to handle.
         return None if consumer.unknown == "leave" else ", ".join(sorted(consumer.types or [ALL_TYPES]))
+    if name == "dead_letter_stream":
+        return "(none)" if consumer.dead_letter_stream is None else consumer.dead_letter_stream.name
     if name in ("retry_delay", "retry_delay_max"):
         return getattr(settings, name)
     return getattr(consumer, name, None) or getattr(settings, name)

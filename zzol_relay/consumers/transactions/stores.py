@@ -7,6 +7,7 @@ import dataclasses
 from zzol_relay.base.database.failed_attempts import FailedAttempts
 from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
 from zzol_relay.consumers.failures.replays import UnfinishedReplays
+from zzol_relay.consumers.sql.dead_letter_copies import DeadLetterCopies
 from zzol_relay.consumers.sql.dead_letter_queue import DeadLetterQueue
 from zzol_relay.consumers.sql.inbox import Inbox
 
@@ -19,6 +20,8 @@ class ConsumerStores:
     """The handled events, and the last sequence number handled in each channel."""
     dead_letters: DeadLetterQueue
     """Failed events that are waiting for an operator."""
+    copies: DeadLetterCopies | None = None
+    """Set if the consumer has a ``dead_letter_stream``."""
     failures: FailedAttempts
     """Failed attempts, for operators to inspect."""
     unfinished_replays: UnfinishedReplays
