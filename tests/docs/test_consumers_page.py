@@ -1,4 +1,4 @@
-"""The mail consumer of the manual survives an outage and a deploy, and the dashboard shows each failure."""
+"""The programs of the consumer guide keep their promises through outages, deploys and replays."""
 
 import json
 import signal
@@ -10,6 +10,7 @@ from sqlalchemy.orm import Session
 
 from tests.support.cli import WORKER, run_cli
 from tests.support.dashboard import Visitor, served
+from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter, Stream
 
@@ -75,3 +76,70 @@ def test_mails_survive_an_outage_and_a_deploy(page, run_program, mail_service, e
     wait_until(lambda: application.retries.list() == [])
     assert sorted(mail_service.sent) == [f"Order {number} is paid" for number in range(10)]
     assert application.consumer_dead_letters.count() == 1
+
+
+@pytest.fixture
+def bank():
+    """It refuses the payouts in ``closed``. ``paid`` has the paths of the others."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self):
+            self.rfile.read(int(self.headers["Content-Length"]))
+            is_refused = self.path in server.closed
+            if not is_refused:
+                server.paid.append(self.path)
+            self.send_response(503 if is_refused else 200)
+            self.end_headers()
+
+        def log_message(self, *arguments):
+            pass
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.closed = {"/payouts/42"}
+        server.paid = []
+        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+def test_a_replay_after_the_refund_pays_nothing(page, run_program, bank, engine, redis_server, make_relay):
+    manual = page("guides/consumers.md")
+    manual.programs["payouts.py"] = manual.programs["payouts.py"].replace(":8030", f":{bank.server_port}")
+    env = {"ZZOL_DATABASE_URL": engine.url.render_as_string(hide_password=False), "ZZOL_REDIS_URL": redis_server.url}
+    assert run_cli("migrate", **env).code == 0
+    execute(engine, "CREATE TABLE sale (id INT PRIMARY KEY, status VARCHAR(16))")
+    execute(engine, "CREATE TABLE refund (sale INT, amount INT)")
+    execute(engine, "INSERT INTO sale VALUES (41, 'open'), (42, 'open')")
+    application = make_relay(engine, [Stream(name="payouts", groups=True)], worker=False)
+    with Session(engine) as session, session.begin():
+        application.record(session, "payouts:41", "sold", {"price": 50})
+        application.record(session, "payouts:42", "sold", {"price": 100})
+
+    run_program(manual, WORKER, "worker", "payouts:relay", ZZOL_MAX_ATTEMPTS="2", **env)
+    wait_until(application.retries.list)
+    application.retries.retry(DeadLetterFilter())
+    wait_until(lambda: column(engine, "SELECT status FROM sale ORDER BY id") == ["paid", "refunded"])
+
+    bank.closed.clear()
+    assert application.consumer_dead_letters.replay(DeadLetterFilter()) == 1
+    wait_until(lambda: column(engine, "SELECT outcome FROM zzol_inbox_event") == 3 * ["applied"])
+    assert bank.paid == ["/payouts/41"]
+    assert column(engine, "SELECT status FROM sale ORDER BY id") == ["paid", "refunded"]
+    assert column(engine, "SELECT amount FROM refund") == [100]
+
+
+def test_only_the_worker_runs_the_consumer(page, run_program, engine, redis_server, redis_client):
+    manual = page("guides/consumers.md")
+    env = {"ZZOL_DATABASE_URL": engine.url.render_as_string(hide_password=False), "ZZOL_REDIS_URL": redis_server.url}
+    assert run_cli("migrate", **env).code == 0
+    execute(engine, "CREATE TABLE shipment (order_id INT)")
+    web = (
+        "from shop import engine, relay\n"
+        "with relay, relay.begin(engine) as connection:\n"
+        "    relay.record(connection, 'orders:7', 'paid')\n"
+    )
+    assert run_program(manual, web).wait() == 0
+    assert redis_client.xinfo_groups("zzol:{orders:0}") == []
+
+    run_program(manual, WORKER, "worker", "jobs:relay", **env)
+    wait_until(lambda: column(engine, "SELECT order_id FROM shipment") == [7])
