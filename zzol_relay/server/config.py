@@ -134,7 +134,7 @@ def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> L
         backend=backend,
         streams=streams,
         webhooks=webhooks,
-        recurring=read_schedules("[[recurring]]", values.get("recurring", ()), streams),
+        recurring=read_schedules("[[recurring]]", _with_plain_floats(values.get("recurring", ())), streams),
         limits=ServerLimits(**limits),
         with_empty_per_user=frozenset(with_empty_per_user),
     )
@@ -218,6 +218,15 @@ def _table(where: str, value: object) -> dict[str, Any]:
     if not isinstance(value, dict):
         raise ConfigurationError(f"write {where} on a line of its own, and its values below it")
     return value
+
+
+def _with_plain_floats(value: object) -> object:
+    """Replace the float subclass that ``read_file`` uses for numbers such as 1.500, which event data can't contain."""
+    if isinstance(value, dict):
+        return {name: _with_plain_floats(inner) for name, inner in value.items()}
+    if isinstance(value, list):
+        return [_with_plain_floats(inner) for inner in value]
+    return float(value) if isinstance(value, float) else value
 
 
 def _converted(where: str, values: Mapping[str, Any], owner: type) -> dict[str, Any]:

@@ -83,6 +83,7 @@ def test_a_declaration_refuses_an_invalid_event(event, sqlite_url):
         ('[recurring]\nchannel = "room:A"', "must be a list"),
         ('[[recurring]]\nchannel = "room:A"\ntype = "t"', "cron is missing"),
         ('[[recurring]]\ntime_zone = "UTC"', "timezone"),
+        ('[[recurring]]\nchannel = "room:A"\ntype = "t"\ncron = "* * * * *"\ndata = nan', "data"),
         ('[[recurring]]\nchannel = "other:A"\ntype = "t"\ncron = "* * * * *"', "other"),
         ('[[recurring]]\nchannel = "room:A"\ntype = "t"\ncron = "* * * * *"\n' * 2, "twice"),
     ],

@@ -11,6 +11,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column
 from tests.support.streams import entries
 from tests.support.waiting import wait_until
+from zzol_relay import migrate
 
 pytestmark = pytest.mark.extended
 
@@ -97,9 +98,9 @@ def test_a_program_records_its_schedule(program, run_child, cli_env, redis_clien
 
 def test_the_server_records_its_schedule(run_child, cli_env, redis_client, tmp_path):
     (tmp_path / "relay.toml").write_text(SERVED)
-    child = run_child(WORKER, "--config", str(tmp_path / "relay.toml"), "serve", "--migrate", **cli_env)
+    child = run_child(WORKER, "serve", "--migrate", "--config", str(tmp_path / "relay.toml"), **cli_env)
     wait_until(lambda: entries(redis_client) or not child.running)
-    assert child.running, child.errors
+    assert child.running, child.lines
     assert entries(redis_client)[0].data == {"bonus": 1.5}
 
 
@@ -112,7 +113,7 @@ def test_no_occurrence_is_missing_or_doubled_through_faults(
 ):
     rng = random.Random(seed)
     env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": own_redis.url}
-    run_cli("migrate", **env)
+    migrate(database_url)
 
     def start(step):
         child = run_child(PLAIN, f"*/{step} * * * * *", **env)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import hashlib
+import sys
 import uuid
 from collections.abc import Collection, Mapping
 from datetime import datetime
@@ -12,6 +13,7 @@ from typing import Any
 
 from zzol_relay.base.config.parsing.values import suggestion
 from zzol_relay.base.errors import ConfigurationError, EventError, UnknownStreamError
+from zzol_relay.base.events.data import encode_data
 from zzol_relay.base.events.event import Event, validate
 from zzol_relay.outbox.recurring.cron import Cron
 
@@ -86,6 +88,8 @@ def read_schedules(where: str, tables: object, streams: Collection[str]) -> tupl
         event = Event(schedule.channel, schedule.type)
         try:
             validate(event)
+            # The relay checks the size, because it knows the limit.
+            encode_data(schedule.data, sys.maxsize)
             if event.stream not in streams:
                 raise UnknownStreamError(event.stream, tuple(streams))
         except EventError as error:
