@@ -26,7 +26,7 @@ def test_the_page_counts_wins_with_sqlmodel(engine, redis_server):
         "redis://127.0.0.1:6379/0": redis_server.url,
     }
     names = {"__name__": __name__}
-    exec(Page("guides/consumers.md", servers).programs["scores.py"], names)
+    exec(Page("reference/consumer-reference.md", servers).programs["scores.py"], names)
     execute(engine, "CREATE TABLE player (name VARCHAR(9) PRIMARY KEY, wins INT)")
     execute(engine, "INSERT INTO player VALUES ('ann', 0)")
     with names["relay"] as relay:

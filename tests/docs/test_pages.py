@@ -52,7 +52,7 @@ async def test_the_snippets_in_the_events_reference_run(page, engine, relay, red
 
 
 async def test_state_machine(page, capsys):
-    await page("guides/consumers.md").run()
+    await page("reference/consumer-reference.md").run()
     assert "captured" in capsys.readouterr().out
 
 

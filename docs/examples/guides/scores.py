@@ -1,4 +1,4 @@
-"""docs/guides/consumers.md explains this file."""
+"""docs/reference/consumer-reference.md explains this file."""
 
 from sqlmodel import Field, Session, SQLModel, create_engine, select
 

@@ -10,4 +10,12 @@ They read, queue and plan their events like any other consumer. The *backend* is
 6. ``busy_lanes``: makes replays take turns with live requests in the same channel.
 
 An HTTP request can't be part of a transaction, so the backend may receive an event more than once.
+
+A shard can move only when it has no requests in flight, so its current process hands it over in these steps:
+
+1. It stops sending the shard's events and waits up to half a second. If all requests finish in that time, the shard
+   moves.
+2. Otherwise, it postpones the move until the slow requests finish. Meanwhile, it resumes sending for the shard's other
+   channels, so that one slow request doesn't stall them all.
+3. It stops sending again, and this time waits for every request to finish. The shard then moves.
 """
