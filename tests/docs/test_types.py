@@ -31,7 +31,7 @@ disable_error_code = no-untyped-def, no-untyped-call, var-annotated, type-arg, n
 [mypy-pages.docs_tutorials_existing_app_flask_game,pages.docs_reference_frameworks_flask_scores]
 disallow_subclassing_any = False
 
-[mypy-pages.docs_running_monitoring_datadog_filter,pages.README_player]
+[mypy-pages.docs_reference_special_setups_datadog_filter,pages.README_player]
 disallow_subclassing_any = False
 """
 KNOWN_TO_SNIPPETS = """
