@@ -23,6 +23,7 @@ ADDRESS = re.compile(
 
 def files(*suffixes: str) -> list[Path]:
     found = [*ROOT.glob("*"), *(path for folder in FOLDERS for path in (ROOT / folder).rglob("*"))]
+    found.append(ROOT / "tests/README.md")
     return [path for path in found if path.suffix in suffixes and "node_modules" not in path.parts]
 
 

@@ -1,4 +1,4 @@
-"""No test can drop out of all jobs, and no job out of ``.ci/run`` or CONTRIBUTING.md."""
+"""No test can drop out of all jobs, and no job out of ``.ci/run`` or tests/README.md."""
 
 import itertools
 import os
@@ -115,6 +115,6 @@ def test_an_unknown_job_is_refused(ci_run):
     assert ci_run("browser") == (2, [])
 
 
-def test_contributing_names_each_job():
-    page = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8").partition("\n## Jobs\n")[2].partition("\n## ")[0]
+def test_the_readme_of_the_tests_names_each_job():
+    page = (ROOT / "tests/README.md").read_text(encoding="utf-8").partition("\n## Jobs\n")[2].partition("\n## ")[0]
     assert [job for job in JOBS if f"`{job}`" not in page] == []

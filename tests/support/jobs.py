@@ -1,4 +1,4 @@
-"""The jobs of ``.ci/run``, and the tests that each one runs. CONTRIBUTING.md says when to run which."""
+"""The jobs of ``.ci/run``, and the tests that each one runs. tests/README.md says when to run which."""
 
 import dataclasses
 from collections.abc import Callable
