@@ -2,6 +2,15 @@
 
 Each process acts as a web server with in-process clients. It hosts one game's sockets and sends messages to the next
 process's game. A relay runs only while its variant is measured, so its background work doesn't affect the baselines.
+
+The ``delayed`` variants add 2 ms of database latency each way. The ``grouped`` variants configure the layer with
+``"order": "group"``, which lets games commit in parallel.
+
+The figures:
+
+- ``call_p50_ms``: Duration of a send, including its transaction.
+- ``p50_ms``: Time from the start of that send until the message reaches the socket.
+- ``cpu_us``: CPU time per message and socket, excluding client networking.
 """
 
 from __future__ import annotations

@@ -1,6 +1,17 @@
 """Compare a room's cost on the manual's game loop with its cost on a minimal Python server, called the floor.
 
 All ratios compare CPU time per room and tick.
+
+The action game is built on the manual's ``game_loop.py``. In each of eight rooms, eight players send 15 inputs and
+receive 20 frames per second. The ``many_rooms`` variant has ten times the rooms at a tenth of these rates.
+
+The figures:
+
+- ``cpu_ms_per_room_s``, ``cpu_us_per_tick``: Server and Redis CPU time for one room, per second and per tick. Ratios
+  use the per-tick figure.
+- ``p50_ms``, ``p99_ms``: Time from an input to the first frame that acknowledges it, including the wait for the tick.
+- ``frames_percent``: The share of expected frames that arrived. A skipped tick counts as a missing frame.
+- ``inputs_percent``: The share of inputs that the game applied.
 """
 
 from __future__ import annotations

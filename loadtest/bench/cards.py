@@ -2,6 +2,8 @@
 
 CPU time covers the web server, the database and Redis. Both CPU time and statement counts include all background work,
 so only one of the two web servers runs at a time.
+
+The games run at 30 moves per second. The benchmark reports CPU time, SQL statements and latency per move and per join.
 """
 
 from __future__ import annotations

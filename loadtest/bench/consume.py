@@ -1,6 +1,10 @@
 """Compare a consumer's throughput with that of a plain loop that provides the same guarantees.
 
 The results also include the CPU time per event under several loads, measured by ``consume_cpu``.
+
+``consume`` takes about five minutes, and fails if any event is lost, duplicated or reordered. It first times how fast
+the relay's consumer (``relay``) and a handwritten loop (``bare``) clear a backlog of ``--events`` events. It also times
+those events as replayed dead letters.
 """
 
 from __future__ import annotations

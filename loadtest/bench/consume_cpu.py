@@ -1,4 +1,32 @@
-"""A consumer's CPU time per event, compared with the floor (the baseline): the simplest consumer with an inbox."""
+"""A consumer's CPU time per event, compared with the floor (the baseline): the simplest consumer with an inbox.
+
+The floor reads up to 200 entries, handles each in a transaction that also saves the event ID, and acknowledges them. It
+has no retries, leases or checkpoints.
+
+Every handler inserts one row. There are three handler kinds, each with its own floor: ``def``, ``async`` (with asyncmy)
+and ``django``. A variant's name combines a kind and a load, as in ``async_steady``:
+
+- ``steady``: 100 events per second across 200 channels.
+- ``linger``: Like ``steady``, with ``linger=0.025``.
+- ``behind``: One event is waiting in each of the 200 channels.
+- ``backlog``: Five events are waiting in each channel.
+- ``new_channels``: 200 events are waiting, each in a channel that is used only once.
+- ``alone``: Like ``steady``, with ``own_transaction=True``.
+- ``recording``: Like ``behind``, but the handler also records an event. The floor uses the minimal outbox of
+  ``whole_way_comparison``. CPU time counts until all rows are marked as published.
+
+The figures:
+
+- ``cpu_ms``: CPU time per event in the consumer, database and Redis, including background work and adding the entries
+  to Redis.
+- ``delay_ms``, ``floor_delay_ms``: Median time from sending an event until its handler runs, excluding the commit.
+- ``cpu_to_floor``, ``delay_to_floor``: CPU time and delay relative to the floor's.
+- ``per_s``: Events handled per second.
+
+For each handler kind, the relay's consumer and the floor take turns in one process, and receive copies of the same
+recorded events. The first events after each start are a warm-up and aren't measured. Figures are medians across the
+rounds.
+"""
 
 from __future__ import annotations
 

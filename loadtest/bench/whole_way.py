@@ -11,6 +11,9 @@ To keep runs short, rows expire after a few seconds and cleanup runs every secon
 and ``cleanup_share``. Keeping up here is equivalent to a daily cleanup deleting a day's rows within a day. However, a
 daily cleanup does all its work in one stretch, which slows the other stages more. The ``night`` variant measures that
 effect.
+
+``gives_way_first`` names the first stage to fall behind: ``commit``, ``publish``, ``client``, ``consumer`` or
+``cleanup``. To try other settings, use ``ZZOL_`` environment variables such as ``ZZOL_CLEANUP_SHARE``.
 """
 
 from __future__ import annotations

@@ -2,7 +2,30 @@
 
 Each measurement starts a new deployment on empty tables, so that no variant pays for another's background work.
 
-The floor is the baseline: a minimal outbox and inbox, without ordering, leases or loss recovery.
+``whole_way`` compares the relay with a minimal baseline, called the *floor*, at 85 events per second across 200
+channels. The floor inserts an outbox row, sends it with ``XADD`` after the commit, and marks it as published in a
+second transaction. It includes a ``websockets.broadcast`` server, a consumer with an inbox and one transaction per
+event, and a worker that polls and deletes rows. It has no ordering, leases or loss recovery.
+
+The variants:
+
+- ``relay_no_consumer``: readers: one client per channel; baseline: ``floor_no_consumer``
+- ``relay``: readers: the clients and a consumer with default options; baseline: ``floor``
+- ``linger``: readers: the clients and a consumer with ``linger=0.025``; baseline: ``floor``
+
+Every figure ending in ``_to_floor`` is the relay's result divided by the floor's result in the same round.
+
+The figures:
+
+- ``cpu_to_floor``: CPU time per event in the database, Redis and all processes except clients. Includes background work
+  and one final cleanup.
+- ``client_p50_to_floor``: Median time from when a transaction was due to start until the client receives its event. A
+  late start therefore counts as latency.
+- ``consumer_p50_to_floor``: Median latency from the same start until the handler inserts its row, before committing.
+
+Variants run one at a time, with new processes and empty tables. Each warms up for three seconds, then measures for four
+seconds, or half of ``--seconds`` if you set it. Figures are medians across the rounds (three by default). Disregard the
+ratios if ``slowest_p50_ms`` misses its target, because that means a variant couldn't keep up.
 """
 
 from __future__ import annotations

@@ -1,7 +1,17 @@
 """Compare the relay's end-to-end throughput with the baseline's, with and without a consumer.
 
-The applications commit as fast as they can, but wait for the slowest reader. Without this backpressure, they would take
-CPU time away from the readers and only build up a backlog. Cleanup is disabled.
+``whole_way`` runs as many rounds as ``whole_way_comparison`` does at full load, with a two-second warm-up and no
+cleanup. The applications commit as fast as possible, but stay at most 200 events ahead of the slowest reader.
+Otherwise, they would take CPU time from the readers and only build a backlog. The readers' progress is checked every 25
+ms, so this method can't measure more than 8,000 events per second.
+
+The variants are ``full_floor`` and ``full_relay``, plus a ``_no_consumer`` version of each.
+
+The figures:
+
+- ``per_s``: Events per second that reach the slowest reader.
+- ``min_per_s``, ``max_per_s``: That rate in the slowest and fastest rounds.
+- ``rate_to_floor``: That rate relative to the floor's.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """A chaos test that injects many faults at once and checks that every event still arrives once and in order.
 
-Run it with ``python -m loadtest chaos``. ``loadtest/README.md`` describes the faults and the requirements.
+Run it with ``python -m loadtest chaos``. ``loadtest/README.md`` describes the faults and the verdict.
 
 ``producer.py``, ``worker.py``, ``subscriber.py``, ``hub.py`` and ``clients.py`` are the processes under test.
 ``plan.py`` schedules the faults, ``session.py`` runs the plan, ``evidence.py`` collects the resulting rows, entries and
@@ -23,4 +23,22 @@ The package uses these terms:
 - A *path* is a row of the verdict table, usually a kind of reader such as the consumer or the webhook.
 - A *finding* is a violated guarantee (not to be confused with the findings of ``zzol-relay status``).
 - An *excuse* is an anomaly that the manual allows.
+
+The run has these participants:
+
+- six producers: Record, schedule and cancel events in transactions with rollbacks, savepoints and deadlocks. They also
+  publish direct events.
+- two workers: Run the poller, a consumer with an unreliable handler, and a webhook with an unreliable backend.
+- a subscriber: A Python process that reads both streams with ``relay.subscribe()``, called *the subscription*. It also
+  maintains a projection (in-memory state built from events) of ``room``.
+- two hubs: Serve both streams on one port and maintain the same projection.
+- twelve clients: Read both streams and repeatedly go offline for up to 8 s. They use Centrifugo's Python SDK, with a
+  race condition fixed in ``chaos/sdk_client.py``.
+- one legacy client: Reads ``room`` over the ``attach`` protocol and repeatedly goes offline.
+- six players: Send messages that the hub broadcasts with ``Forward``, sometimes fast enough to overload it. At the end,
+  they ask who is in their room.
+- a simulated operator: Pauses and resumes the consumer and streams, and changes the number of shards. It leaves all
+  repairs to the relay.
+
+If Django is installed, some producers and workers use it for their transactions.
 """

@@ -3,6 +3,19 @@
 Two marker files control the processes: ``GENTLE`` lowers the load, and ``CALM`` signals that the faults have ended.
 
 See ``__init__.py`` for the terms.
+
+A run has three phases:
+
+1. Faults. Redis crashes, hangs, drops connections, loses its data and restarts from older backups. The database hangs
+   for 5 s and is killed once. Producers, workers and hubs are killed and restarted. Their leases last 3 to 5 s instead
+   of the usual 10 to 30, so processes often take over each other's work. This phase starts once a worker has checked
+   every shard, because the relay can't automatically repair a shard that it has never checked.
+2. Recovery. The faults stop, and the producers send at least 25% more events, continuing until enough can be verified
+   (see ``accounts.py``). The test waits for the backlog to clear, giving up after 20 s without progress
+   (``--patience``) or ten times that in total. It then restarts a hub, to check that the projection is rebuilt and
+   clients resume.
+3. Verdict. The command compares what was committed or sent with what each *reader* received. The readers are the
+   consumer, webhook, subscription, projections and clients.
 """
 
 from __future__ import annotations

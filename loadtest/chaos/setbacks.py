@@ -4,6 +4,18 @@ The test finds out what each setback lost by reading the database before and aft
 
 The *timeline* is the relay's stored record of the setbacks it has detected, and of how far it has reconciled Redis with
 the database.
+
+A *Redis move* means either ``move-redis`` or ``wrong-redis-deploy``. The latter is skipped when the retention period is
+5 s, because events would expire before the rollback could bring them back.
+
+The primary and replica also swap roles without losing commits. Because pauses and shard counts are stored in the
+database, a setback can revert them, so the operator repeats its resume and reshard commands. If Redis lost entries
+before reconciliation, the relay may have no way to detect the setback. Only then does the operator run ``zzol-relay
+database-restored``, as the manual advises.
+
+The relay can list an undone event only while Redis still has it. To make sure that there's a list to check, the first
+setback waits until there are published events to undo, and faults that lose Redis data wait until that setback is
+reconciled. The durable stream also keeps its entries for an hour, regardless of the seed.
 """
 
 from __future__ import annotations

@@ -4,6 +4,19 @@
 functions filter individually excused events out of a reader's deliveries, so that the usual rules can verify the rest.
 
 See ``__init__.py`` for the terms.
+
+The test identifies lost commits by reading the database before and after each setback. It verifies all other events as
+usual, and adds these requirements:
+
+- ``undone``: The list contains exactly the undone events that were published, once each and with their data. An alert
+  reports them.
+- ``outbox``: Apart from undone and replaced entries, Redis holds each event once and in order.
+- ``consumer``: At the end, the database reflects each surviving event once, and no undone event.
+- ``webhook``: The backend receives no undone event more than 10 s after the setback.
+- ``subscription``, ``projection``: Each may receive an undone or replaced entry once. If the subscription receives an
+  undone event, its ``on_loss`` callback must be called.
+- clients: A client that received an undone event is told to reload its room. Between two reloads, it receives
+  consecutive sequence numbers, whether or not those events are later undone.
 """
 
 from __future__ import annotations

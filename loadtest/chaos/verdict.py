@@ -4,6 +4,10 @@ The verdict compares what was committed and sent with what the streams contained
 fault justifies a violation for a recorded event.
 
 A ``Remark`` is either a violation (``Finding``) or a coverage record (``Case``). See ``__init__.py`` for other terms.
+
+The ``operator`` check ignores alerts about a process's health, because a killed process's last heartbeat stays visible
+for 30 seconds. It also ignores an alert about retries if they're all for direct events that Redis lost, which can't be
+retried.
 """
 
 from __future__ import annotations

@@ -3,6 +3,17 @@
 Each schedule uses only some kinds of fault. If it used them all, one fault would usually erase the evidence of another.
 Steps are generated in short sequences called *scenes*, because purely random steps would rarely place a fault between
 two requests of the same job.
+
+- transactions: commits, rollbacks, savepoints, scheduled events, transactions left open
+- jobs: publishing, marking rows as published, polling, loss detection, cleanup, a consumer, a subscription
+- job faults: a job freezes or dies just before a database or Redis request, or a background job's request succeeds but
+  the reply is lost
+- Redis faults: an outage, a restart, total data loss, a restore from an older backup, a rejected event, processes using
+  another Redis
+- database faults: a lossy failover, a restore
+- the stream: one or two shards, a retention period short enough for trimming
+- scripts: a short-lived process that publishes and cleans up with other settings than the application's: different
+  retention periods, or no ``groups=True``
 """
 
 from __future__ import annotations

@@ -1,6 +1,12 @@
 """Generate a ``--replays`` schedule from a seed: an incident leaves dead letters, and an operator deals with them.
 
 The database never loses commits in these schedules, because that would also undo the operator's actions.
+
+- consumer arguments: ``unknown``, ``on_replay``, ``on_gap``, ``on_dead_letter``, ``max_attempts``
+- failures: a handler that breaks and is fixed, an event that Redis rejects
+- operator actions: replaying or discarding the oldest, newest or all dead letters in the outbox or consumer
+- deploys: rolling back one or both processes to a release that doesn't know an event type and version
+- faults: a process freezing or dying mid-replay, a Redis outage, restart or data loss
 """
 
 from __future__ import annotations

@@ -2,6 +2,35 @@
 
 An event is *undone* if the database lost its commit. The relay *lists* such events' stream entries in a table. An
 *excuse* is a documented limit that allows a violation.
+
+With --replays
+--------------
+
+After the last step, the handler is fixed and all processes are upgraded. The verdict runs before and after the operator
+replays the remaining dead letters, with these extra requirements:
+
+- Each event is applied once, is a dead letter, or was discarded. Three consumer arguments allow exceptions:
+  - With ``unknown="ack"``, a rolled-back process may skip an event whose type or version it doesn't know. It must not
+    skip a replay of one of the consumer's dead letters.
+  - With ``on_replay="decline"``, the consumer may skip an event replayed from the outbox if it has already handled a
+    later event in that channel.
+  - With both of these, an event that was skipped as unknown may be skipped again if Redis loses it and the relay
+    resends it. The consumer has already moved past that event, so it looks like a late replay.
+  - With ``on_dead_letter="block"``, events may still be waiting behind a dead letter in their channel.
+- Handlers receive only the types and versions they declared.
+- If several of a channel's dead letters are waiting to be replayed, the consumer starts with the oldest.
+- With ``on_replay="decline"``, a consumer's dead letter is never applied after a later event in its channel.
+- Every requested replay finishes. The final one applies all dead letters, except those that ``on_replay="decline"``
+  rules out.
+
+If the seed is a multiple of 3, the consumer is a webhook on up to three shards, with a simulated backend that is
+sometimes slow. To keep a channel's events in order, the webhook must wait for one request to finish before it sends the
+next. Requests may overlap only in these cases:
+
+- The channel has no key (``room`` rather than ``room:A``), so its events are unordered.
+- The process that sent the earlier request has exited, so no other process can know about that request.
+- A fault ended a process's lease, and another process took over. The first may not notice for up to ``consumer_lease``
+  seconds.
 """
 
 from __future__ import annotations
