@@ -1,9 +1,9 @@
 """Compare the relay's end-to-end throughput with the baseline's, with and without a consumer.
 
-``whole_way`` runs as many rounds as ``whole_way_comparison`` does at full load, with a two-second warm-up and no
-cleanup. The applications commit as fast as possible, but stay at most 200 events ahead of the slowest reader.
-Otherwise, they would take CPU time from the readers and only build a backlog. The readers' progress is checked every 25
-ms, so this method can't measure more than 8,000 events per second.
+After ``whole_way_comparison``, the same number of rounds run at full load, with a two-second warm-up and no cleanup.
+The applications commit as fast as possible, but stay at most 200 events ahead of the slowest reader. Otherwise, they
+would take CPU time from the readers and only build a backlog. The readers' progress is checked every 25 ms, so this
+method can't measure more than 8,000 events per second.
 
 The variants are ``full_floor`` and ``full_relay``, plus a ``_no_consumer`` version of each.
 

@@ -1,6 +1,13 @@
 """Generate a chaos run's fault and operator schedules from its seed.
 
 ``Plan.setbacks`` enables setbacks (database failovers and restores that lose commits), plus a move to another Redis.
+
+``--silences`` adds these faults:
+
+- ``mysql-blackout``, ``redis-blackout``: Existing connections go silent permanently, as do any opened during a blackout
+  of up to 7 s.
+- ``forget-mysql``, ``forget-redis``: Existing connections go silent permanently, as if a NAT had dropped them.
+  Sometimes the workers are then killed, so their hosts seem to vanish.
 """
 
 from __future__ import annotations

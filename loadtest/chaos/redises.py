@@ -1,4 +1,9 @@
-"""Replicated Redis setups (Sentinel and Cluster), and their failover faults."""
+"""Replicated Redis setups (Sentinel and Cluster), and their failover faults.
+
+Most Redis failovers lose entries, and the relay resends the recorded events among them. The usual requirements apply,
+with one exception. Redis can briefly have two primaries, and a client may miss a direct event that only the old primary
+accepted, without being told to reload.
+"""
 
 from __future__ import annotations
 

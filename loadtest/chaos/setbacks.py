@@ -5,6 +5,18 @@ The test finds out what each setback lost by reading the database before and aft
 The *timeline* is the relay's stored record of the setbacks it has detected, and of how far it has reconciled Redis with
 the database.
 
+``--setbacks`` adds these faults. The last three are skipped with Sentinel or Cluster:
+
+- ``mysql-lagging-failover``: Replication stops for up to 3 s. The primary is then killed, replaced by its replica, and
+  rebuilt as the new replica.
+- ``mysql-restore``: The database is restored from a dump up to 3 s old. Processes keep running but lose their
+  connections.
+- ``move-redis``: All processes are redeployed in two waves to use a new, empty Redis. The old Redis keeps running.
+- ``stray-redis-process``: An extra producer and its worker briefly use Redis database ``/1`` instead of ``/0``. Their
+  recorded events must still arrive.
+- ``wrong-redis-deploy``: All processes except the subscriber are redeployed to use ``/1``. Once the relay publishes
+  there, the deploy is rolled back.
+
 A *Redis move* means either ``move-redis`` or ``wrong-redis-deploy``. The latter is skipped when the retention period is
 5 s, because events would expire before the rollback could bring them back.
 

@@ -1,6 +1,12 @@
 """Run the ``bench taps`` workload on ``zzol-relay serve`` and its alternatives.
 
 A *tap* is a message that a client publishes to its room through Redis.
+
+Each rate has its own prefix in the JSON keys:
+
+- ``light.``: 500 taps per second, on all servers.
+- No prefix: 1,000 taps per second, on ``hub`` and ``socket.io``.
+- ``heavy.``: 4,000 taps per second, on ``hub`` and ``socket.io``.
 """
 
 from __future__ import annotations
