@@ -221,3 +221,27 @@ def test_clients_cannot_be_served_the_target(make_relay, sqlite_engine, server, 
     first()
     with pytest.raises(ConfigurationError, match="dead_letter_stream"):
         second()
+
+
+@pytest.mark.extended
+def test_a_lock_on_the_table_delays_the_copy_but_not_other_channels(
+    start, engine, relay_tables, redis_client, monkeypatch
+):
+    monkeypatch.setattr("zzol_relay.consumers.sql.inbox._LOCK_TIMEOUT_SECONDS", 1)
+    monkeypatch.setattr("zzol_relay.consumers.failures.failure_policy._BLOCKED_RETRY_SECONDS", 0.2)
+    handled = []
+
+    def handle(session, event):
+        handled.append(event.key)
+        if event.key == "A":
+            fail(session, event)
+
+    relay = start(engine, handle)
+    with engine.connect().execution_options(isolation_level="REPEATABLE READ") as holder:
+        holder.execute(select(TABLES.scheduled).with_for_update())
+        add_entry(redis_client, "A", 1)
+        wait_until(lambda: handled.count("A") > 1)
+        add_entry(redis_client, "B", 2)
+        wait_until(lambda: "B" in handled)
+    wait_until(lambda: relay.told)
+    assert ([each.channel for each in relay.told], copies(engine)) == (["unpaid:A"], 1)

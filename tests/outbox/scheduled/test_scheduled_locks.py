@@ -139,6 +139,14 @@ def test_a_scheduled_event_queues_for_a_channel_that_is_never_free(relay, engine
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
+def test_a_counter_that_an_open_transaction_is_creating_delays_only_its_channel(relay, engine):
+    schedule(relay, engine, "room:A", "room:B", "room:C")
+    execute(engine, "DELETE FROM zzol_outbox_channel WHERE channel <> 'room:C'")
+    with Session(engine) as session:
+        relay.record(session, "room:A", "t")
+        assert relay._process.scheduled._store.record(()) == (2, {"room:A"})
+
+
 def test_a_deleted_counter_is_made_again(relay, engine, redis_client):
     schedule(relay, engine, "room:A")
     execute(engine, "DELETE FROM zzol_outbox_channel")

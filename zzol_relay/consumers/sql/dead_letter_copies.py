@@ -7,18 +7,20 @@ directly would make the dead letter wait for the target channel's lock.
 from __future__ import annotations
 
 import uuid
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 
 from sqlalchemy import Connection, NestedTransaction
 from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.connections.errors import format_error
+from zzol_relay.base.database.connections.errors import format_error, is_retryable
 from zzol_relay.base.database.connections.foreign_session import qualified_tables
 from zzol_relay.base.deployment.layouts import KnownLayouts
 from zzol_relay.base.errors import InvalidEventError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.log import get_logger
+from zzol_relay.consumers.sql.inbox import short_lock_timeout
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.scheduled.sql.store import ScheduledStore
 
@@ -37,15 +39,17 @@ class DeadLetterCopies:
     def add(self, connection: Connection, event: InboundEvent) -> None:
         """Store the copy in the dead letter's transaction, or log why that failed.
 
-        An error propagates only if it has ended the whole transaction, as a deadlock or a lost connection does. The
-        consumer then tries again to store both the dead letter and its copy.
+        An error propagates only if it's temporary, like a lock timeout or a lost connection. The consumer then tries
+        again to store both the dead letter and its copy.
         """
         store = ScheduledStore(self._database, qualified_tables(self._database, connection))
         savepoint = connection.begin_nested()
         try:
-            store.add(connection, self._copy_of(event), timedelta(0))
+            # An open transaction may hold a gap lock in the table. Don't keep the other channels waiting for that.
+            with nullcontext() if self._database.is_sqlite else short_lock_timeout(connection):
+                store.add(connection, self._copy_of(event), timedelta(0))
         except Exception as error:
-            if connection.invalidated or not _roll_back(savepoint):
+            if is_retryable(error) or connection.invalidated or not _roll_back(savepoint):
                 raise
             # InvalidEventError means that the copy's ID is taken, so an earlier dead letter has already been copied.
             if not isinstance(error, InvalidEventError):

@@ -29,6 +29,7 @@ _COPIED = (
     "occurred_at",
 )  # fmt: skip
 _TIMEOUT_ERROR_CODES = (1205, 1969, 3024)
+_NOWAIT_ERROR_CODES = (1205, 3572)
 
 
 class ScheduledEventError(RelayError):
@@ -82,14 +83,36 @@ class DueEvents:
         due = self._read(self._due.where(self._t.c.channel.not_in(excluded)) if excluded else self._due)
         unrecorded = self._record(due)
         skipped = {each.channel for each in unrecorded if each.ordered}
-        deleted = skipped - self.sequences(skipped).keys() if skipped else set()
-        if deleted:
-            # These channels only look locked: their counter rows were deleted after the events were scheduled.
-            rows = [{"channel": channel, "last_sequence": 0} for channel in deleted]
+        missing = self._without_counter(skipped) if skipped else set()
+        if missing:
+            # These channels only look locked. Their counter rows were deleted, or the event is a recurring one or a
+            # dead letter's copy, which are stored without a counter.
+            rows = [{"channel": channel, "last_sequence": 0} for channel in missing]
             counters = insert(self._channels).values(rows).prefix_with("IGNORE", dialect="mysql")
             change_in_one_trip(self._db, "scheduled", counters)
             unrecorded = self._record(unrecorded)
         return len(due) - len(unrecorded), {each.channel for each in unrecorded}
+
+    def _without_counter(self, channels: set[str]) -> set[str]:
+        """Return the channels that have no counter row, even in an open transaction, for which an INSERT would wait."""
+        missing = channels - self.sequences(channels).keys()
+        if not missing or self._are_unlocked(missing):
+            return missing
+        return {channel for channel in missing if len(missing) > 1 and self._are_unlocked({channel})}
+
+    def _are_unlocked(self, channels: set[str]) -> bool:
+        locking = select(self._channels).where(self._channels.c.channel.in_(channels)).with_for_update(nowait=True)
+
+        def try_lock(connection: Connection) -> bool:
+            try:
+                connection.execute(locking)
+            except DBAPIError as error:
+                if error_code(error) not in _NOWAIT_ERROR_CODES:
+                    raise
+                return False
+            return True
+
+        return self._db.run_autocommit("scheduled", try_lock)
 
     def record_when_free(self, channel: str, timeout: float) -> int | None:
         """Wait for a channel's lock, without holding any other locks, and record a batch of its due events.
