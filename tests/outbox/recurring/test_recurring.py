@@ -160,6 +160,16 @@ def test_status_reports_an_overdue_schedule_until_it_is_recorded(declare, check_
     assert planned(engine) == ["10:00"]
 
 
+def test_status_reports_every_overdue_schedule_including_a_changed_one(declare, check_at, url_of):
+    check_at("07:30", declare("0 8 * * *"))
+    relay = declare(database=url_of("worker"))
+    relay.recurring("room:B", "reset", cron=HOURLY)
+    for time in ("09:30", "10:01"):
+        with pytest.raises(sqlalchemy.exc.DBAPIError, match="denied"):
+            check_at(time, relay)
+    assert findings(relay) == ["recurring-overdue:room:A reset", "recurring-overdue:room:B reset"]
+
+
 def test_the_documented_grants_are_enough(declare, url_of, make_relay, redis_client):
     make_relay(url_of("worker"), [])
     declare(EVERY_SECOND, url_of("app"), worker=False).start()

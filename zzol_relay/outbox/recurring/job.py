@@ -9,9 +9,11 @@ from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta
 
 import msgspec
+from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.background.jobs import Job
 from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.database.connections.errors import is_outage
 from zzol_relay.base.deployment.sql.heartbeat import Heartbeat, Suspicion
 from zzol_relay.base.errors import EventError
 from zzol_relay.base.events.event import Event
@@ -84,6 +86,7 @@ class RecurringEvents(Part):
         started = time.monotonic()
         self._clock = now, started
         next_read = now + _IDLE_READ_INTERVAL
+        failure = None
         for schedule in schedules:
             if self._stopping.is_set():
                 return
@@ -94,6 +97,13 @@ class RecurringEvents(Part):
                 _log.error(
                     "could not record a recurring event", extra={"schedule": schedule.label, "error": str(error)}
                 )
+            except DBAPIError as error:
+                if is_outage(error):
+                    raise
+                # Go on, so that the other schedules are recorded or reported as overdue too.
+                failure = failure or error
+        if failure is not None:
+            raise failure
         self._read_at = started + (next_read - now).total_seconds()
 
     def _settle(self, schedule: Schedule, stored: StoredSchedule, now: datetime) -> datetime:
@@ -121,7 +131,7 @@ class RecurringEvents(Part):
                 event = self._prepare(schedule.event_at(due)) if due else None
                 has_won = self._store.advance(schedule, since, stored, event)
             except Exception:
-                self._done_until[label] = done_until
+                self._done_until.setdefault(label, done_until)
                 raise
             if not has_won:
                 # The winner may have another definition, so it hasn't necessarily recorded this occurrence.
