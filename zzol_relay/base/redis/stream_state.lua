@@ -29,6 +29,10 @@ for _, raw in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
     oldest = unread and unread[1]
   end
   local lag = group['lag']
+  -- Redis 7.0 and 7.2 forget some of a group's reads in a restart or failover, and overstate its lag from then on.
+  if group['last-delivered-id'] == stream['last-generated-id'] then
+    lag = 0
+  end
   groups[#groups + 1] = {
     group['name'], group['consumers'], group['pending'], type(lag) == 'number' and lag or -1,
     oldest and math.max(0, now - string.match(oldest, '%d+')) or 0,
