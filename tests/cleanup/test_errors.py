@@ -133,3 +133,13 @@ def test_tables_that_fail_slowly_one_after_another_are_no_hang(engine, worker, m
         worker.cleanup()
     assert len(ages) > 2
     assert set(ages) == {25}
+
+
+@pytest.mark.usefixtures("old_rows")
+def test_an_operator_can_repeat_a_failed_cleanup_at_once_but_other_workers_wait(engine, make_worker):
+    failing, other = make_worker(), make_worker()
+    with refusing(engine, TABLES.outbox), pytest.raises(DBAPIError):
+        failing.cleanup()
+    assert column(engine, "SELECT last_run_at FROM zzol_relay_duty WHERE name = 'cleanup'") == [None]
+    assert other._process.cleanup.run_once(not_within=3600.0) is None
+    assert other.cleanup() == 1

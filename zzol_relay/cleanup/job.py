@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import threading
 import time
@@ -29,6 +30,12 @@ _log = get_logger("zzol_relay.upkeep")
 
 _LEASE_SECONDS = 60.0
 _HOUR = 3600.0
+_UNFINISHED = b"unfinished".ljust(16, b".")
+"""Holds the rest of the lease after a cleanup that failed or was interrupted.
+
+A manual cleanup takes the lease from this holder at once, and so does the failed process when it retries. Other workers
+wait for the lease to expire, or each of them would fail too and add retries of its own.
+"""
 
 
 class Cleanup(Part):
@@ -61,6 +68,8 @@ class Cleanup(Part):
         self._nightly = DailyJob("cleanup", self._run_job, settings.cleanup_at, settings.cleanup_timezone)
         self._stopping = threading.Event()
         self._renewed = 0.0
+        self._left_unfinished = False
+        self._is_database_down = False
         self._worked = 0.0
         """Seconds spent deleting, including throttling delays, that haven't been added to the stored pace yet."""
 
@@ -98,16 +107,33 @@ class Cleanup(Part):
         """
         if self._stopping.is_set():
             return 0
+        if is_manual or self._left_unfinished:
+            self._leases.hand_over("cleanup", _UNFINISHED, self._holder)
+            self._left_unfinished = False
         if self._leases.take("cleanup", self._holder, _LEASE_SECONDS, not_within) is None:
             return None
         began = time.monotonic()
         self._renewed = began
-        total, complete = self._clean_tables(CleanupStore(self._database, self._retention_settings(is_manual)))
-        if complete:
-            self._save_pace(finished_in=time.monotonic() - began)
-            self._leases.release("cleanup", self._holder)
+        self._is_database_down = False
+        is_released = False
+        try:
+            total, complete = self._clean_tables(CleanupStore(self._database, self._retention_settings(is_manual)))
+            if complete:
+                self._save_pace(finished_in=time.monotonic() - began)
+                self._leases.release("cleanup", self._holder)
+                is_released = True
+        finally:
+            if not is_released:
+                self._leave_unfinished()
         _log.info("cleanup done", extra={"rows": total})
         return total
+
+    def _leave_unfinished(self) -> None:
+        """Give up the lease, and leave the cleanup due. If the database doesn't respond, the lease simply expires."""
+        self._left_unfinished = True
+        if not self._is_database_down:
+            with contextlib.suppress(Exception):
+                self._leases.hand_over("cleanup", self._holder, _UNFINISHED)
 
     def _clean_tables(self, store: CleanupStore) -> tuple[int, bool]:
         """Clean each table in turn. Return the number of rows deleted, and whether the cleanup finished."""
@@ -149,6 +175,7 @@ class Cleanup(Part):
         try:
             return not self._stopping.is_set() and self._renew()
         except Exception:
+            self._is_database_down = True
             return False
 
     def _retention_settings(self, is_manual: bool) -> Settings:

@@ -73,6 +73,10 @@ class LeaseStore:
         """Release a lease and record when it ended."""
         self._change("finish_duty", name, holder, holder=None, lease_until=None, last_run_at=utc_now())
 
+    def hand_over(self, name: str, holder: bytes, successor: bytes) -> None:
+        """Pass a lease to ``successor`` if ``holder`` has it, without changing when it expires or when it last ran."""
+        self._change("take_duty", name, holder, holder=successor)
+
     def _build_take(self, name: str, holder: bytes, seconds: float, not_within: float | None) -> tuple[Any, Any]:
         """Build a SELECT for the lease's holder and availability, and an UPDATE that acquires the lease."""
         t = self._db.tables.lease
