@@ -31,6 +31,7 @@ from zzol_relay.base.redis.formats import UnknownFormatError
 from zzol_relay.base.telemetry import ConsumerBehind, EntriesTakenOver, GroupRestored, LoopSucceeded
 from zzol_relay.consumers.acknowledgements import Acknowledgements
 from zzol_relay.consumers.context import ConsumerContext
+from zzol_relay.consumers.data_loss.deleted import DeletedEntries
 from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
 from zzol_relay.consumers.monitoring.blocked_loop import BlockedLoopMonitor
 from zzol_relay.consumers.redis.group import Group, GroupGone, Received
@@ -97,6 +98,7 @@ class ShardReader:
         self._observe = context.observe
         self._store = shard.store
         self._thread = ThreadPool("shard")
+        self._deleted = DeletedEntries(consumer, group, shard.store, self._thread)
         self._poll_seconds = min(_MAX_POLL_SECONDS, settings.consumer_lease / 10)
         self._log_fields = {"consumer": consumer.name, "stream_key": group.key}
         self._loop_monitor = BlockedLoopMonitor(settings.consumer_lease, self._log_fields)
@@ -279,6 +281,7 @@ class ShardReader:
         if wanted:
             fetched = await self.group.fetch([id_ for ids in wanted.values() for id_ in ids])
             self._lanes.buffer.load(key, wanted, fetched)
+            await self._report_if_pending(fetched)
         span = self._lanes.buffer.to_find(key)
         if span:
             first, last = span
@@ -287,7 +290,16 @@ class ShardReader:
                 # The range may contain more entries, so let the next search continue from here.
                 last = pending[-1].id
             self._lanes.buffer.found(key, first, last, [(lane_of(stream, one), one) for one in pending])
+            await self._report_if_pending(pending)
         return bool(wanted or span)
+
+    async def _report_if_pending(self, received: list[Received]) -> None:
+        """Report deleted entries, unless another process has acknowledged them or a takeover has already found them."""
+        if deleted := self._deleted_ids(received):
+            await self._deleted.report(await self.group.still_pending(deleted))
+
+    def _deleted_ids(self, received: list[Received]) -> list[str]:
+        return [one.id for one in received if one.entry is None and not self.acks.holds(one.id)]
 
     async def maintain(self) -> None:
         """Keep renewing the lease and the member name, and report the consumer's lag."""
@@ -456,7 +468,9 @@ class ShardReader:
             for index, one in enumerate(received):
                 if one.deliveries > self._dropped_deliveries.get(one.id, one.deliveries):
                     received[index] = dataclasses.replace(one, deliveries=self._dropped_deliveries[one.id])
+            deleted = self._deleted_ids(received)
             taken += self._add(received)
+            await self._deleted.report(deleted)
             self._report_alive()
             if cursor == "0-0" or is_spilled(cursor):
                 break

@@ -129,6 +129,10 @@ class ShardKeys:
         """
         return f"{self.stream}:group:{group}:skipped"
 
+    def deleted(self, group: str) -> str:
+        """Return the key that lists the entries that were deleted before a consumer had handled them."""
+        return f"{self.stream}:group:{group}:deleted"
+
     def setback_state(self, channel: str) -> str:
         """Return the key that stores a channel's state after lost commits. See ``channel_state.lua``."""
         return f"{self.stream}:back:" + channel

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import zlib
+from collections.abc import Collection
+from datetime import timedelta
 
 from sqlalchemy import Connection, delete, func, select
 
 from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
-from zzol_relay.base.events.entry_ids import entry_order
+from zzol_relay.base.database.row_status import Status
+from zzol_relay.base.events.entry_ids import added_at, entry_order
+from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.sql.bookmarks import read_bookmarks
+from zzol_relay.recovery.losses.remedy import MAX_CLOCK_SKEW_SECONDS
 from zzol_relay.recovery.losses.shard_state import ShardState
 from zzol_relay.recovery.losses.sql.verification import read_progress
 
@@ -37,6 +42,27 @@ class GroupStore:
     def bookmarks(self, key: str) -> dict[str, str]:
         """Return each consumer's committed offset, which is the oldest entry that it may still need from the shard."""
         return read_bookmarks(self._db, [key])[key]
+
+    def finished(self, consumer: Consumer, key: str, entry_ids: Collection[str]) -> set[str]:
+        """Return the IDs of the entries that the consumer has handled or would ignore, as far as the outbox knows."""
+        outbox = self._db.tables.outbox.c
+        inbox = self._db.tables.inbox.c
+        times = [added_at(entry_id) for entry_id in entry_ids]
+        margin = timedelta(seconds=MAX_CLOCK_SKEW_SECONDS)
+        in_inbox = select(inbox.event_id).where(inbox.consumer == consumer.name, inbox.event_id == outbox.event_id)
+        query = select(outbox.stream_entry_id, outbox.event_type, in_inbox.exists()).where(
+            # Entry IDs have no index, so narrow the search by the time of publishing.
+            outbox.status == Status.PUBLISHED.value,
+            outbox.due_at.between(min(times) - margin, max(times) + margin),
+            outbox.stream_key == key,
+            outbox.stream_entry_id.in_(entry_ids),
+        )
+        ignores_other_types = consumer.unknown != "leave"
+        return {
+            entry_id
+            for entry_id, type_, is_handled in self._db.read("groups", query)
+            if is_handled or (ignores_other_types and not consumer.handles(type_))
+        }
 
     def record_start(self, consumer: str, key: str, entry_id: str) -> None:
         """Record that the consumer started after this entry, and so skips everything up to and including it."""

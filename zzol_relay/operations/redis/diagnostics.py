@@ -67,6 +67,19 @@ class Skipped:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class Deleted:
+    """The entries that were deleted from the shard ``key`` before a consumer had handled them.
+
+    ``since`` is the Unix timestamp of the oldest one.
+    """
+
+    consumer: str
+    key: str
+    count: int
+    since: float
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class RedisState:
     """The state of the Redis server and its shards.
 
@@ -90,6 +103,7 @@ class RedisState:
     skipped: tuple[Skipped, ...] = ()
     clients: int = 0
     max_clients: int = 0
+    deleted: tuple[Deleted, ...] = ()
 
     def shards_of(self, group: str) -> dict[str, GroupLag]:
         """Return the consumer group's lag on each shard where it exists, keyed by shard key."""
@@ -111,6 +125,7 @@ class Inspector:
             infos = [_info(client) for client in self.servers.all()]
             streams: dict[str, ShardInfo] = {}
             skipped: list[Skipped] = []
+            deleted: list[Deleted] = []
             for client, indexes in self._batches(keys):
                 pipeline = client.pipeline(transaction=False)
                 for index in indexes:
@@ -128,6 +143,7 @@ class Inspector:
                     stream = _stream(key, next(replies) if groups else ())
                     streams[key] = dataclasses.replace(stream, fault=fault, unknown_format=unknown)
                 skipped += _skipped(client, [streams[key] for key in own])
+                deleted += _deleted(client, [streams[key] for key in own])
         except RedisError as error:
             self.servers.refresh()
             raise BrokerUnavailableError(describe(error)) from error
@@ -144,6 +160,7 @@ class Inspector:
             skipped=tuple(skipped),
             clients=_clients(busiest),
             max_clients=int(busiest.get("maxclients", 0)),
+            deleted=tuple(deleted),
         )
 
     def since_last_read(self, group: str, keys: Sequence[str]) -> float:
@@ -310,6 +327,20 @@ def _skipped(client: redis.Redis, shards: Sequence[ShardInfo]) -> Iterator[Skipp
         if isinstance(reply, list) and all(reply):
             count, since_ms, type_, version = reply
             yield Skipped(name, count=int(count), since=int(since_ms) / 1000, type=type_, version=version)
+
+
+def _deleted(client: redis.Redis, shards: Sequence[ShardInfo]) -> Iterator[Deleted]:
+    """Read each group's record of deleted entries. ``note_deleted.lua`` writes these sorted sets."""
+    groups = [(shard.key, group.name) for shard in shards for group in shard.groups]
+    pipeline = client.pipeline(transaction=False)
+    for key, name in groups:
+        pipeline.zrange(ShardKeys(key).deleted(name), 0, 0, withscores=True)
+    for (key, name), oldest in zip(groups, pipeline.execute(raise_on_error=False), strict=True):
+        if isinstance(oldest, list) and oldest:
+            ((_, since_ms),) = oldest
+            # An application's ACL allows ZRANGE, but not ZCARD.
+            count = len(cast("list[str]", client.zrange(ShardKeys(key).deleted(name), 0, -1)))
+            yield Deleted(name, key, count=count, since=since_ms / 1000)
 
 
 def _facts(
