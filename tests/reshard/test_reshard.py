@@ -438,3 +438,12 @@ def test_a_consumer_whose_commits_were_lost_must_rewind_first(make, engine, redi
         relay.reshard("room", 2, timeout=0.01)
     consume(2)
     assert relay.reshard("room", 2)
+
+
+@pytest.mark.parametrize("seconds_ahead", [0, 3600])
+def test_it_warns_if_the_redis_clock_is_behind_the_newest_entry(make, redis_client, caplog, seconds_ahead):
+    relay = make()
+    now, _ = redis_client.time()
+    redis_client.xadd(KEY, {"subject": "room:1"}, id=f"{(now + seconds_ahead) * 1000}-1")
+    assert relay.reshard("room", 2)
+    assert caplog.text.count("Redis clock is behind") == bool(seconds_ahead)

@@ -22,6 +22,8 @@ from zzol_relay.base.deployment.pauses import Pause, reshard_counts
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.deployment.sql.pauses import PauseStore
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError, ConfigurationError, ReshardError
+from zzol_relay.base.events.entry_ids import entry_order
+from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.formats import UnknownFormatError
 from zzol_relay.base.redis.keys import stream_keys
@@ -33,7 +35,11 @@ from zzol_relay.reshard.moved_rows import update_moved_rows
 from zzol_relay.reshard.redis.shards import ReshardPlan, ShardMover, States
 from zzol_relay.reshard.sql import ReshardStore
 
+_log = get_logger("zzol_relay.reshard")
+
 _MAX_SHARDS = 1024
+_CLOCK_TOLERANCE_SECONDS = 1.0
+"""The clocks of a cluster's nodes always differ a little."""
 
 
 @dataclasses.dataclass
@@ -76,6 +82,7 @@ class Resharding:
             current = self._current_shards()
             if current != self.shards:
                 self._require_no_partner(current)
+                self._warn_if_clock_is_behind(current)
                 self._run_attempts(self._change(current, self.shards))
             return self._update_outbox() or bool(interrupted) or current != self.shards
 
@@ -102,6 +109,23 @@ class Resharding:
                     " would keep using the old shards. Instead of resharding, declare a new stream with the new shard"
                     " count in every deployment"
                 )
+
+    def _warn_if_clock_is_behind(self, current: int) -> None:
+        """Warn if moved entries would have IDs from the future, which can keep a later loss from being repaired."""
+        try:
+            views = self._redis.inspect(self._keys(current))
+            now_ms = min(self._redis.now(key) for key in self._keys(self.shards))
+        except BrokerError:
+            # The attempt that follows waits for Redis, or reports the error.
+            return
+        newest_ms, _ = max(entry_order(view.newest) for view in views.values())
+        behind = (newest_ms - now_ms) / 1000
+        if behind > _CLOCK_TOLERANCE_SECONDS:
+            _log.warning(
+                "the Redis clock is behind the stream's newest entry; resharding continues, but a later Redis data"
+                " loss may not be repaired. See docs/concepts/rare-limits.md",
+                extra={"stream": self.stream, "seconds": round(behind)},
+            )
 
     def _check_for_losses(self) -> None:
         # If we were connected to the wrong Redis, every event would appear to be lost.
