@@ -2,11 +2,12 @@
 
 import uuid
 import zlib
+from datetime import datetime
 
 import pytest
 from sqlalchemy import create_engine
 
-from tests.support.outbox import STREAMS, TABLES, add_consumer_dead_letter
+from tests.support.outbox import STREAMS, TABLES, add_consumer_dead_letter, execute, make_dead, record
 from zzol_relay import DeadLetterFilter, migrate
 from zzol_relay.base.database.failed_attempts import FailedAttempt, record_attempts
 from zzol_relay.base.reporting.error_report import ErrorReport
@@ -91,3 +92,23 @@ def test_a_masked_key_is_ignored_too(producer, engine, error, shown):
     assert (group.error, group.count, group.id >= 2**32) == (shown, 3, True)
     assert letters.count(DeadLetterFilter(group=group.id)) == 3
     assert letters.count(DeadLetterFilter(group=zlib.crc32(masked.encode()))) == 2
+
+
+@pytest.mark.usefixtures("relay_tables")
+def test_a_failed_replay_changes_the_age_of_a_letter_but_not_when_it_was_first_seen(producer, engine):
+    began = datetime(2020, 1, 1)
+    add_consumer_dead_letter(engine, 1, created_at=began, updated_at=began)
+    record(producer, engine)
+    execute(engine, "UPDATE zzol_outbox_event SET status = 'IN_PROGRESS'")
+    producer.recover()
+    execute(engine, "UPDATE zzol_relay_failure SET first_at = '2020-01-01'")
+    make_dead(engine)
+    queues = {"zzol_outbox_event": producer.dead_letters, "zzol_inbox_dead_letter": producer.consumer_dead_letters}
+    for table, letters in queues.items():
+        assert letters.replay(DeadLetterFilter()) == 1
+        execute(engine, f"UPDATE {table} SET status = 'DEAD_LETTER'")
+        (group,) = letters.groups()
+        (cause,) = letters.store.causes(DeadLetterFilter(), offset=0, limit=1, scan_limit=10).causes
+        assert group.first_seen == cause.first_seen == began
+        assert group.last_seen > began
+        assert letters.count(DeadLetterFilter(older_than=3600)) == 0

@@ -22,7 +22,14 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
 
     def __init__(self, database: Database, settings: Settings) -> None:
         t = database.tables.inbox_dead_letter
-        schema = ListSchema(table=t, id=t.c.id, sorted_by=t.c.consumer, failed_at=t.c.updated_at, index="status")
+        schema = ListSchema(
+            table=t,
+            id=t.c.id,
+            sorted_by=t.c.consumer,
+            failed_at=t.c.updated_at,
+            failed_first_at=t.c.created_at,
+            index="status",
+        )
         super().__init__(database, settings, schema, audit_prefix="consumer-")
 
     def consumers(self, *, limit: int) -> list[str]:

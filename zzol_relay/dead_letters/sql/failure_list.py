@@ -219,6 +219,8 @@ class ListSchema:
     failed_at: Any
     index: str
     listed: ColumnElement[bool] | None = None
+    failed_first_at: Any = None
+    """The time that "first seen" reports. Unlike ``failed_at``, it must survive a replay."""
     failed_last_at: Any = None
 
 
@@ -240,6 +242,7 @@ class FailureList(Generic[Letter, Id]):
         self._id = schema.id
         self._sorted_by = schema.sorted_by
         self._failed_at = schema.failed_at
+        self._failed_first_at = schema.failed_at if schema.failed_first_at is None else schema.failed_first_at
         self._failed_last_at = schema.failed_at if schema.failed_last_at is None else schema.failed_last_at
         is_dead_letter = schema.table.c.status == Status.DEAD_LETTER.value
         self._is_listed = is_dead_letter if schema.listed is None else schema.listed
@@ -466,7 +469,8 @@ class FailureList(Generic[Letter, Id]):
     def groups(self, wanted: DeadLetterFilter, *, limit: int, scan_limit: int | None = None) -> list[ErrorGroup]:
         """Return the largest error groups among the matches. ``scan_limit`` restricts the scan to the newest rows."""
         rows, _ = self._matches_within(wanted, "newest", scan_limit)
-        buckets = select_buckets(self._t, rows, self._failed_at, self._failed_last_at, location=self._location_column())
+        times = (self._failed_first_at, self._failed_last_at)
+        buckets = select_buckets(self._t, rows, *times, location=self._location_column())
 
         def read(connection: Connection) -> list[ErrorGroup]:
             return read_groups(connection, self._t, connection.execute(buckets).all(), limit=limit)
@@ -481,7 +485,7 @@ class FailureList(Generic[Letter, Id]):
         cause = cause_id(self._t, location)
 
         def read_buckets(rows: Select[Any], weight: Any = 1) -> Sequence[Row[Any]]:
-            times = (self._failed_at, self._failed_last_at)
+            times = (self._failed_first_at, self._failed_last_at)
             chosen = select_buckets(self._t, rows.where(*matching), *times, cause=cause, weight=weight)
             return self._db.read("dead_letters", chosen)
 

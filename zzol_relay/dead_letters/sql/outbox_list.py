@@ -9,11 +9,11 @@ import uuid
 from collections.abc import Sequence
 from typing import Any
 
-from sqlalchemy import Connection, Row, select
+from sqlalchemy import Connection, Row, case, func, select
 
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.tables import UNCLAIMED
+from zzol_relay.base.database.tables import UNCLAIMED, Tables
 from zzol_relay.base.effective_settings.sql import on_dead_letter_in
 from zzol_relay.dead_letters.sql.failure_list import Action, FailureList, ListSchema
 from zzol_relay.outbox.sql.poller.predecessor_query import make_successors_due
@@ -25,7 +25,10 @@ class OutboxDeadLetterStore(FailureList[OutboxRecord, uuid.UUID]):
 
     def __init__(self, database: Database, settings: Settings) -> None:
         t = database.tables.outbox
-        schema = ListSchema(table=t, id=t.c.event_id, sorted_by=t.c.due_at, failed_at=t.c.due_at, index="due")
+        first_at = _first_failure(database.tables)
+        schema = ListSchema(
+            table=t, id=t.c.event_id, sorted_by=t.c.due_at, failed_at=t.c.due_at, failed_first_at=first_at, index="due"
+        )
         super().__init__(database, settings, schema)
         self._settings = settings
 
@@ -49,3 +52,12 @@ class OutboxDeadLetterStore(FailureList[OutboxRecord, uuid.UUID]):
         if moved and on_dead_letter_in(connection, self._db, self._settings) == "block":
             make_successors_due(connection, self._t, [(letter.channel, letter.sequence) for letter in moved])
         return moved
+
+
+def _first_failure(tables: Tables) -> Any:
+    """Return SQL for a dead letter's "first seen". A replay overwrites ``due_at``, so use the failed attempts then."""
+    c = tables.outbox.c
+    failure = tables.failure.c
+    first_attempt = select(failure.first_at).where(failure.event_id == c.event_id, failure.consumer == "")
+    first_at = first_attempt.correlate(tables.outbox).scalar_subquery()
+    return case((c.replays == 0, c.due_at), else_=func.coalesce(first_at, c.due_at))
