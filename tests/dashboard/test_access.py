@@ -92,3 +92,14 @@ def test_wrong_tokens_are_refused_and_short_ones_not_allowed(visit):
         assert (answer.status, '"name":"no-worker"' in answer.text) == (200, True)
     with pytest.raises(ConfigurationError, match="token has fewer than 20"):
         visit(token="nineteen characters")
+
+
+def test_a_form_with_a_hidden_origin_is_refused_with_advice_on_the_referrer_policy(visit):
+    visitor = visit()
+    refusal = visitor.post("/login", {"password": PASSWORD}, Origin="null")
+    assert refusal.status == 403
+    assert "Referrer-Policy" in refusal.text
+    assert "Host header" not in refusal.text
+    foreign = visitor.post("/login", {"password": PASSWORD}, Origin="null", Sec_Fetch_Site="cross-site")
+    assert foreign.status == 403
+    assert "submitted from another site" in foreign.text

@@ -24,11 +24,19 @@ def check_csrf(request: Request, *, scripts: bool) -> None:
         )
     if site in ("same-origin", "none"):
         return
+    if site is None and origin == "null":
+        raise HTTPException(
+            403,
+            "The browser hid where this form was submitted from. If you submitted it from this dashboard, your proxy"
+            " probably adds the header 'Referrer-Policy: no-referrer'. Remove that header, or set it to 'same-origin'.",
+        )
     # Ignore ports, because proxies drop them. X-Forwarded-Host is safe to use because another site can't set it. It may
     # list several hosts, one per proxy.
     hosts = (request.headers.get("host", ""), *request.headers.get("x-forwarded-host", "").split(","))
     requested_hosts = {_host(f"http://{host.strip()}") for host in hosts}
     if site is not None or _host(origin or "") not in requested_hosts - {None}:
+        if origin == "null":
+            raise HTTPException(403, "This form was submitted from another site, not from this dashboard.")
         raise HTTPException(
             403,
             f"This form was submitted from {origin or 'another site'}, not from this dashboard."
