@@ -9,7 +9,7 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from zzol_relay.base.log import get_logger
-from zzol_relay.dashboard.auth import REMEMBER_BROWSER_SECONDS, SESSION, Viewer, client_of
+from zzol_relay.dashboard.auth import REMEMBER_BROWSER_SECONDS, Viewer, client_of
 from zzol_relay.dashboard.forms import Form, read_form
 from zzol_relay.dashboard.origins import check_csrf
 from zzol_relay.dashboard.pages import Site, root
@@ -48,18 +48,21 @@ class Login:
             _log.warning("wrong password for the dashboard", extra={"client": client})
             return self._render(request, next_path, "Wrong password.", 401)
         response = RedirectResponse(f"{root(request)}{next_path}", 303)
-        # The cookie deliberately outlives the session, so that the login rate limiter still recognizes this browser.
-        response.set_cookie(
-            SESSION, await sessions.begin(form.get("name"), role), max_age=REMEMBER_BROWSER_SECONDS,
-            path=root(request) or "/", httponly=True, samesite="lax", secure=_uses_https(request),
-        )  # fmt: skip
+        session = await sessions.begin(form.get("name"), role)
+        # The cookies deliberately outlive the session, so that the login rate limiter still recognizes this browser.
+        for name in await sessions.cookie_names():
+            response.set_cookie(
+                name, session, max_age=REMEMBER_BROWSER_SECONDS,
+                path=root(request) or "/", httponly=True, samesite="lax", secure=_uses_https(request),
+            )  # fmt: skip
         _log.info("login to the dashboard", extra={"client": client, "role": role})
         return response
 
     async def log_out(self, request: Request, viewer: Viewer, form: Form) -> Response:
         await self._site.sessions.end(request)
         response = RedirectResponse(f"{root(request)}/login", 303)
-        response.delete_cookie(SESSION, path=root(request) or "/")
+        for name in await self._site.sessions.cookies_to_read(request):
+            response.delete_cookie(name, path=root(request) or "/")
         return response
 
     def _check_enabled(self) -> None:
