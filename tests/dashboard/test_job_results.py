@@ -156,3 +156,16 @@ def test_a_queued_replay_names_its_stopped_consumers(engine, database, admin):
     assert re.findall(r"No process is running consumer (\w+)", page) == ["billing"]
     assert ">mail</td>" in page
     assert page.count(">room:ABCD</td>") == 3
+
+
+def test_after_the_cleanup_a_job_shows_no_misleading_totals(producer, engine, admin):
+    for number in (1, 2, 3):
+        add_consumer_dead_letter(engine, number)
+    producer.consumer_dead_letters.replay([1, 2, 3], tag=TAG)
+    execute(engine, "UPDATE zzol_inbox_dead_letter SET status = 'DEAD_LETTER' WHERE id = 3")
+    execute(engine, "DELETE FROM zzol_inbox_dead_letter WHERE id < 3")
+    page = admin.get(f"/jobs/{TAG}").text
+    assert "result is no longer known" in page
+    assert totals(page) == {}
+    assert "Show the failures" in page
+    assert "none ·" not in admin.get(f"/jobs/{TAG}?only=succeeded").text
