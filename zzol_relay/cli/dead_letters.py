@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import enum
 import sys
 import uuid
 from datetime import datetime
@@ -12,6 +13,7 @@ import orjson
 import typer
 
 from zzol_relay.app import Relay
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.database.audit import AuditEntry
 from zzol_relay.base.errors import DeadLetterError
 from zzol_relay.base.plurals import quantity
@@ -53,7 +55,8 @@ from zzol_relay.cli.pending_replays import Pending, WithoutPending, discard_pend
 from zzol_relay.cli.replay_wait import ReplayWaiter, Wait
 from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter
 from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, freeze
-from zzol_relay.operations.formatting import format_time
+from zzol_relay.dead_letters.sql.resolved_list import LettersByStatus
+from zzol_relay.operations.formatting import format_time, parse_time
 from zzol_relay.outbox.sql.writer import OutboxRecord
 
 _ID = "The event ID of an outbox dead letter, or the row number (from 'list') of a consumer dead letter."
@@ -77,6 +80,38 @@ def _parse_id(text: str) -> uuid.UUID | int:
 Consumers = Annotated[bool, typer.Option("--consumers", help="Select consumer, not outbox, dead letters.")]
 
 
+class _Resolution(enum.StrEnum):
+    REPLAYED = "replayed"
+    DISCARDED = "discarded"
+    ALL = "all"
+
+
+_STATUSES = {
+    None: ("DEAD_LETTER",),
+    _Resolution.REPLAYED: ("PENDING", "DONE"),
+    _Resolution.DISCARDED: ("DISCARDED",),
+    _Resolution.ALL: ("DEAD_LETTER", "PENDING", "DONE", "DISCARDED"),
+}
+
+WithStatus = Annotated[
+    _Resolution | None,
+    typer.Option(help="List consumer dead letters that were replayed or discarded, or all. Default: the open ones."),
+]
+Since = Annotated[
+    datetime | None,
+    typer.Option(
+        parser=parse_time,
+        metavar="WHEN",
+        help="Select consumer dead letters created since this time."
+        " A UTC time such as 2026-01-31T08:15, or 2h for two hours ago.",
+    ),
+]
+Until = Annotated[
+    datetime | None,
+    typer.Option(parser=parse_time, metavar="WHEN", help="Select consumer dead letters created before this time."),
+]
+
+
 @app.command("list")
 def list_(
     context: typer.Context,
@@ -88,6 +123,9 @@ def list_(
     group: InGroup = None,
     older_than: OlderThan = None,
     newer_than: NewerThan = None,
+    status: WithStatus = None,
+    since: Since = None,
+    until: Until = None,
     limit: Limit = 100,
     after: After = 0,
     count: Count = False,
@@ -105,9 +143,18 @@ def list_(
         group=group,
     )
     consumers = consumers or consumer is not None
+    looks_back = bool(status or since or until)
+    if looks_back and not consumers:
+        raise typer.BadParameter("--status, --since and --until need --consumers or --consumer")
+    if since and until and since >= until:
+        raise typer.BadParameter("--since must be earlier than --until")
     with open_relay(options_of(context)) as relay:
         letters = _dead_letters(relay, consumers)
-        if not json:
+        if looks_back:
+            database = process_of(relay).database
+            letters = LettersByStatus(database, relay.settings, _STATUSES[status], since=since, until=until)
+        # The hints are about open dead letters.
+        if not json and status is None:
             suggest_other_kind(relay, consumers, "see")
             suggest_other_consumers(relay, consumer)
         if count:
@@ -121,9 +168,13 @@ def list_(
         print_json([_fields(letter, payload, json=True) for letter in found])
         return
     columns = ["No", "Event id", "Type", "Channel", "Sequence", "Attempts", "Since", "Error"]
+    rows = [_row(letter) for letter in found]
+    if looks_back:
+        columns += ["Status", "First failed"]
+        rows = [(*row, each.status, format_time(each.created_at)) for row, each in zip(rows, found, strict=True)]
     if payload:
         columns.append("Payload")
-    rows = [(*_row(letter), _payload_text(letter)) if payload else _row(letter) for letter in found]
+        rows = [(*row, _payload_text(each)) for row, each in zip(rows, found, strict=True)]
     print_table(("Consumer", *columns) if consumers else columns, rows)
 
 

@@ -4,6 +4,7 @@
    ``row_ids`` checks the IDs that callers pass.
 2. ``outbox_list`` and ``consumer_list``: the two kinds of dead letter.
 3. ``pending_replays``: replayed dead letters that their consumers haven't handled yet.
+4. ``resolved_list``: consumer dead letters of any status, for listing only.
 
 ``operations/sql/retries.py`` and ``operations/sql/undone.py`` use the same queries for other failed events.
 """
