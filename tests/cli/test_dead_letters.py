@@ -214,3 +214,9 @@ def test_audit_shows_the_filter_and_the_events(operator):
     assert entry["detail"] == {"filter": {"error": "red"}, "event_ids": operator.events[:3]}
     (_, row) = operator.run("audit", "--limit", "1").rows
     assert row[2:] == ["discard", "3", f'{{"filter":{{"error":"red"}}}} {operator.events[0]} and 2 more']
+
+
+def test_the_help_states_the_order_of_consumer_dead_letters(operator):
+    add_consumer_dead_letter(operator.engine, 5, consumer="audit")
+    assert [row["id"] for row in operator.run("list", "--consumers", "--json").json] == [5, 1, 2, 3]
+    assert "sorted by consumer" in " ".join(operator.run("list", "--help").out.split())

@@ -132,7 +132,10 @@ def list_(
     json: Json = False,
     payload: Payload = False,
 ) -> None:
-    """List dead letters, oldest first. Payloads are printed only with --payload."""
+    """List dead letters. Payloads are printed only with --payload.
+
+    Outbox dead letters are listed oldest first. Consumer dead letters are sorted by consumer, and then oldest first.
+    """
     row_filter = DeadLetterFilter(
         channel=channel,
         type=type,
