@@ -6,6 +6,7 @@ import dataclasses
 from typing import TYPE_CHECKING, Protocol
 
 from zzol_relay.base.background.supervisor import Supervisor
+from zzol_relay.base.reporting.history_counts import FailureTally
 
 if TYPE_CHECKING:
     from zzol_relay.base.config.settings import Settings
@@ -26,6 +27,7 @@ class ProcessContext:
     process_id: bytes
     is_worker: bool
     supervisor: Supervisor = dataclasses.field(default_factory=Supervisor)
+    failures: FailureTally = dataclasses.field(default_factory=FailureTally)
 
 
 class JobControl(Protocol):

@@ -7,6 +7,7 @@ import dataclasses
 from zzol_relay.base.background.supervisor import Supervisor
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.outage_tracker import OutageTracker
+from zzol_relay.base.reporting.history_counts import FailureTally
 from zzol_relay.base.telemetry import Observer
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.monitoring.ignored_entries import IgnoredEntries
@@ -37,3 +38,4 @@ class ConsumerContext:
     """Tracks the relay's own database connections, which handlers don't use."""
     ignored: IgnoredEntries = dataclasses.field(default_factory=IgnoredEntries)
     supervisor: Supervisor = dataclasses.field(default_factory=Supervisor)
+    failures: FailureTally = dataclasses.field(default_factory=FailureTally)

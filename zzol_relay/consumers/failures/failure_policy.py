@@ -20,6 +20,7 @@ from typing import Any
 from zzol_relay.base.database.connections.errors import is_denied, is_missing_table, is_retryable
 from zzol_relay.base.errors import InvalidEventError, PausedError, RejectedError, RetryLater
 from zzol_relay.base.log import get_logger
+from zzol_relay.base.reporting.history_counts import UNFINISHED, cause_of
 from zzol_relay.base.reporting.tracebacks import redacting_exc_info
 from zzol_relay.base.retry_policy import backoff, is_last_attempt
 from zzol_relay.base.telemetry import ConsumerDeadLettered
@@ -60,6 +61,7 @@ class FailurePolicy:
         self._consumer = context.consumer
         self._settings = context.settings
         self._observe = context.observe
+        self._failures = context.failures
         self._refunds_early_tries = context.refunds_early_tries
         self._recorder = recorder
         self._in_transaction = in_transaction
@@ -122,7 +124,10 @@ class FailurePolicy:
             reason = self._recorder.reason(received, error)
             _log.info("event rejected", extra={**log_fields, "reason": reason, **event})
             return await self._store_outcome(batch, lambda transaction: transaction.reject(batch, reason))
-        text = self._recorder.text(received, error)
+        report = self._recorder.report(received, error)
+        text = report.text
+        cause = cause_of(report)
+        self._failures.add(self._consumer.name, cause, failed=1)
         logged = redacting_exc_info(error, self._recorder.data(received))
         is_no_event = isinstance(error, InvalidEventError) and error.field == "entry"
         # Retrying can't help if the entry isn't a valid event, or if earlier events are missing.
@@ -138,6 +143,7 @@ class FailurePolicy:
             await self._recorder.record(received, error, None)
             result = await self._store_outcome(batch, lambda transaction: transaction.dead_letter(batch, text))
             if result.failure_kind is FailureKind.DEAD:
+                self._failures.add(self._consumer.name, cause, dead=1)
                 _log.error("entry is a dead letter", extra={**log_fields, **event}, exc_info=logged)
             else:
                 _log.warning(
@@ -174,6 +180,7 @@ class FailurePolicy:
         error = f"{stored} (then max_attempts was lowered, or a later attempt crashed)" if stored else crashed
         result = await self._store_outcome(batch, lambda transaction: transaction.dead_letter(batch, error))
         if result.failure_kind is FailureKind.DEAD:
+            self._failures.add(self._consumer.name, UNFINISHED, dead=1)
             log_fields = {"consumer": self._consumer.name, "entry_id": received.id, "stream_key": received.key}
             _log.error(
                 "entry is a dead letter", extra={**log_fields, "error": error, **self._recorder.event_fields(received)}
@@ -182,7 +189,9 @@ class FailurePolicy:
 
     async def fail_replay(self, dead: Replay, error: Exception) -> None:
         received = entry_from_dead_letter(dead)
-        text = self._recorder.text(received, error)
+        report = self._recorder.report(received, error)
+        text = report.text
+        self._failures.add(self._consumer.name, cause_of(report), failed=1)
         await self._recorder.record(received, error, None)
         await self._recorder.put_back(dead, text)
         self._observe(ConsumerDeadLettered(self._consumer.name, dead.entry_id, text))

@@ -35,7 +35,7 @@ class FailureRecorder:
     ) -> bool:
         """Record a failed attempt. Returns False if an operator has discarded the event."""
         try:
-            report = self._report(received, error)
+            report = self.report(received, error)
             if is_backend_outage:
                 # The discard operation looks for this suffix, so append it after redacting and truncating the text.
                 text = report.text[: MAX_ERROR - len(BACKEND_OUTAGE)] + BACKEND_OUTAGE
@@ -48,7 +48,7 @@ class FailureRecorder:
 
     async def record_if_early(self, received: Received, error: Exception, min_delay: float) -> float:
         """Record a failure only if the stored backoff hasn't expired. Return the seconds remaining, or 0."""
-        attempt = self._attempt(received, self._report(received, error), min_delay)
+        attempt = self._attempt(received, self.report(received, error), min_delay)
         if attempt is None:
             return 0.0
         try:
@@ -62,7 +62,7 @@ class FailureRecorder:
 
         For example, a handler that exceeds ``wait_timeout`` loses its connection on every attempt.
         """
-        report = self._report(received, error)
+        report = self.report(received, error)
         if is_outage(error):
             report = dataclasses.replace(report, text=Wait.INTERRUPTED.prefix(report.text))
         try:
@@ -99,7 +99,7 @@ class FailureRecorder:
 
     def text(self, received: Received, error: Exception) -> str:
         """Return the error text shown to operators."""
-        return self._report(received, error).text
+        return self.report(received, error).text
 
     def reason(self, received: Received, rejection: Exception) -> str:
         """Return the rejection's reason as it is stored and logged."""
@@ -135,7 +135,8 @@ class FailureRecorder:
             retry_in=retry_in,
         )
 
-    def _report(self, received: Received, error: Exception) -> ErrorReport:
+    def report(self, received: Received, error: Exception) -> ErrorReport:
+        """Describe the error, with the event's data redacted."""
         # Don't redact the unknown="leave" reason: it contains no payload, and the discard operation matches its text.
         waits_for_release = isinstance(error, RetryLater) and safe_str(error).startswith(WAITS_FOR_RELEASE)
         data = None if waits_for_release else self.data(received)

@@ -33,6 +33,11 @@ class ActivityWindow:
         self._lock = threading.Lock()
         self._snapshots = deque([self._snapshot(now)])
 
+    @property
+    def handled(self) -> int:
+        """The number of events handled since the consumer was declared."""
+        return self._handled
+
     def observe(self, event: TelemetryEvent) -> None:
         """Count a telemetry event and forward it to the observer. Call this on the consumer's event loop."""
         if isinstance(event, ConsumerHandled):
