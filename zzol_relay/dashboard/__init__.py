@@ -6,8 +6,9 @@ To read the code, begin with the routes in ``app``. A request passes through the
 ``root_path``, and ``pages`` then authorizes it using ``auth`` and ``origins``.
 
 Each page has a module: ``overview`` (with ``live``, ``charts`` and ``consumer_rows``), ``failure_lists`` (with
-``payloads`` and ``messages``), ``job_pages`` (with ``jobs``), ``events``, ``scheduled``, ``pauses``, ``clients``, and
-``login`` (with ``rate_limit``). ``forms`` parses POST bodies, and ``menu`` counts dead letters for the navigation bar.
+``payloads`` and ``messages``), ``job_pages`` (with ``jobs``), ``events``, ``scheduled``, ``pauses``, ``clients``,
+``history``, and ``login`` (with ``rate_limit``). ``forms`` parses POST bodies, and ``menu`` counts dead letters for the
+navigation bar.
 """
 
 import sys

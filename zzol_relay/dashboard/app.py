@@ -23,6 +23,7 @@ from zzol_relay.dashboard.clients import client_routes
 from zzol_relay.dashboard.events import EventPages
 from zzol_relay.dashboard.failure_lists import failure_routes
 from zzol_relay.dashboard.headers import ErrorFallback, HeadCheck, HostCheck, SecurityHeaders
+from zzol_relay.dashboard.history import HistoryPage
 from zzol_relay.dashboard.job_pages import job_routes
 from zzol_relay.dashboard.live import Live
 from zzol_relay.dashboard.login import Login
@@ -103,6 +104,7 @@ def make_dashboard(
         *client_routes(site),
         Route("/events/{id}", site.page(events.event)),
         Route("/find", site.page(events.find)),
+        Route("/history", site.page(HistoryPage(site).show)),
         Route("/audit", site.page(events.audit)),
         Route("/scheduled", site.page(ScheduledPages(site).list)),
         Route("/scheduled/cancel", site.action(ScheduledPages(site).cancel), methods=["POST"]),

@@ -1,0 +1,101 @@
+"""The History page: what the outbox and each consumer did in the last day, week or 90 days."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+from urllib.parse import urlencode
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response
+
+from zzol_relay.base.reporting.history_counts import OUTBOX, UNFINISHED
+from zzol_relay.dashboard.auth import Viewer
+from zzol_relay.dashboard.charts import format_hour, history_chart, time_axis
+from zzol_relay.dashboard.pages import Site
+from zzol_relay.operations.history import OTHER, CauseTotal, History, Period, start_of_hour
+
+_PERIODS = {"day": Period(24, 1), "week": Period(7 * 24, 1), "90d": Period(90, 24)}
+_MAX_CHARTED_CONSUMERS = 5
+"""The other consumers are listed with their totals and a link to their charts, which keeps the page short."""
+_MAX_LISTED_CAUSES = 100
+
+
+class _Totals(NamedTuple):
+    source: str
+    done: int
+    failed: int
+    dead: int
+
+
+class _CauseRow(NamedTuple):
+    total: CauseTotal
+    title: str
+    function: str
+    first_hour: str
+    last_hour: str
+    dead_letters_path: str
+
+
+class HistoryPage:
+    def __init__(self, site: Site) -> None:
+        self._site = site
+
+    async def show(self, request: Request, viewer: Viewer) -> Response:
+        period = request.query_params.get("period", "day")
+        if period not in _PERIODS:
+            raise HTTPException(400, "The period must be day, week or 90d.")
+        consumer = request.query_params.get("consumer", "")[:200]
+        history = await self._site.fetch(self._site.parts.history, _PERIODS[period])
+        history.series.setdefault(OUTBOX, history.empty_series())
+        consumers = [each for each in _consumer_totals(history) if consumer in ("", each.source)]
+        charted = [OUTBOX, *(each.source for each in consumers[:_MAX_CHARTED_CONSUMERS])]
+        causes = [each for each in history.causes.values() if consumer in ("", each.source)]
+        causes.sort(key=lambda each: (-each.dead, -each.failed, each.source, each.cause))
+        return self._site.render(
+            request,
+            "history.html",
+            viewer,
+            period=period,
+            consumer=consumer,
+            since=format_hour(history.start_of(0)),
+            hours=len(history.hours),
+            recorded_hours=sum(history.recorded),
+            axis=time_axis(history),
+            charted={source: history.series[source] for source in charted},
+            chart_of=lambda values: history_chart(history, values),
+            uncharted=consumers[_MAX_CHARTED_CONSUMERS:],
+            causes=[_cause_row(each) for each in causes[:_MAX_LISTED_CAUSES]],
+            unlisted_causes=len(causes[_MAX_LISTED_CAUSES:]),
+        )
+
+
+def _consumer_totals(history: History) -> list[_Totals]:
+    """Return each consumer's totals, starting with the consumer that had the most trouble."""
+    totals = [
+        _Totals(source, sum(series.done), sum(series.failed), sum(series.dead))
+        for source, series in history.series.items()
+        if source != OUTBOX
+    ]
+    return sorted(totals, key=lambda each: (-each.dead, -each.failed, -each.done, each.source))
+
+
+def _cause_row(total: CauseTotal) -> _CauseRow:
+    title, _, function = total.cause.partition(": ")
+    filters = {"consumer": total.source}
+    if total.source == OUTBOX:
+        title = "Publishing failed"
+    elif total.cause == OTHER:
+        title = "Other causes"
+    elif total.cause == UNFINISHED:
+        title = "The handler never finished, or max_attempts was lowered"
+    else:
+        filters["error"] = f"{title}:"
+    return _CauseRow(
+        total=total,
+        title=title,
+        function=function,
+        first_hour=format_hour(start_of_hour(total.first_hour)),
+        last_hour=format_hour(start_of_hour(total.last_hour)),
+        dead_letters_path="/dead-letters" if total.source == OUTBOX else f"/consumer-dead-letters?{urlencode(filters)}",
+    )
