@@ -20,6 +20,7 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from zzol_relay.dashboard.auth import Sessions, Viewer
+from zzol_relay.dashboard.deployment_name import deployment_name
 from zzol_relay.dashboard.forms import Form, read_form
 from zzol_relay.dashboard.jobs import Jobs
 from zzol_relay.dashboard.live import Live
@@ -148,6 +149,7 @@ class Site:
         html = self._templates.get_template(template).render(
             root=root(request),
             viewer=viewer,
+            deployment=deployment_name(self.parts.audit.database, self.settings) if viewer else "",
             can_log_out=self.sessions.access.has_login,
             here=_path(request),
             pauses=getattr(request.state, "pauses", ()),
