@@ -95,7 +95,10 @@ _STATUSES = {
 
 WithStatus = Annotated[
     _Resolution | None,
-    typer.Option(help="List consumer dead letters that were replayed or discarded, or all. Default: the open ones."),
+    typer.Option(
+        metavar="STATUS",
+        help="Select consumer dead letters by status: 'replayed', 'discarded' or 'all'. Default: only the open ones.",
+    ),
 ]
 Since = Annotated[
     datetime | None,
