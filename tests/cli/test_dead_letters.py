@@ -216,6 +216,15 @@ def test_audit_shows_the_filter_and_the_events(operator):
     assert row[2:] == ["discard", "3", f'{{"filter":{{"error":"red"}}}} {operator.events[0]} and 2 more']
 
 
+@pytest.mark.extended
+def test_a_terminal_shows_filters_in_words(operator):
+    arguments = ("dead-letters", "discard", "--all", "--newer-than", "100m", "--error", "red")
+    _, screen = run_on_a_terminal(*arguments, answer="y", **operator.env)
+    assert '3 dead letters (error contains "red", newer than 1 h 40 min)?' in screen
+    _, screen = run_on_a_terminal("dead-letters", "audit", answer="", **operator.env)
+    assert "newer than 1 h 40 min, failed before 20" in screen
+
+
 def test_the_help_states_the_order_of_consumer_dead_letters(operator):
     add_consumer_dead_letter(operator.engine, 5, consumer="audit")
     assert [row["id"] for row in operator.run("list", "--consumers", "--json").json] == [5, 1, 2, 3]

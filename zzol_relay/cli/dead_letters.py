@@ -56,6 +56,7 @@ from zzol_relay.cli.replay_wait import ReplayWaiter, Wait
 from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter
 from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, freeze
 from zzol_relay.dead_letters.sql.resolved_list import LettersByStatus
+from zzol_relay.operations.filter_words import describe_filter
 from zzol_relay.operations.formatting import format_time, parse_time
 from zzol_relay.outbox.sql.writer import OutboxRecord
 
@@ -300,7 +301,7 @@ def move(
         if every:
             suggest_other_kind(relay, consumers, command)
             suggest_other_consumers(relay, consumer)
-            filters = ", ".join(f"{name} {value}" for name, value in row_filter.given().items())
+            filters = describe_filter(row_filter.given())
             if not yes:
                 # Exclude events that fail or become old enough while the prompt is open: nobody has confirmed those.
                 row_filter = freeze(row_filter, letters.store.now())
@@ -402,6 +403,11 @@ def _audit_row(entry: AuditEntry) -> tuple[object, ...]:
     what = f"{ids[0]} and {len(ids) - 1} more" if len(ids) > 1 else str(ids[0]) if ids else ""
     if detail.get("pending") and entry.affected < len(ids):
         what += f" selected, {len(ids) - entry.affected} of them skipped"
+    # Scripts may parse the JSON in piped output.
+    filters = detail.pop("filter", None) if sys.stdout.isatty() else None
     if detail:
         what = f"{orjson.dumps(detail).decode()} {what}".strip()
+    if filters is not None:
+        scope = f"all ({describe_filter(filters)})" if filters else "all"
+        what = f"{scope}: {what}"
     return format_time(entry.at), entry.actor, entry.action, entry.affected, what

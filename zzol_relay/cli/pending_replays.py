@@ -17,6 +17,7 @@ from zzol_relay.cli.output import print_note, progress
 from zzol_relay.dead_letters.api import process_user
 from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, freeze
 from zzol_relay.dead_letters.sql.pending_replays import PendingReplayStore
+from zzol_relay.operations.filter_words import describe_filter
 
 Pending = Annotated[
     bool, typer.Option("--pending", help="Discard replays still waiting for their consumer, not dead letters.")
@@ -34,7 +35,7 @@ class WithoutPending(TyperCommand):
 def discard_pending(relay: Relay, ids: Sequence[int], row_filter: DeadLetterFilter, *, yes: bool) -> None:
     """Discard the pending replays in ``ids`` or, if ``ids`` is empty, all that match the filter."""
     store = _store(relay)
-    filters = ", ".join(f"{name} {value}" for name, value in row_filter.given().items())
+    filters = describe_filter(row_filter.given())
     # Exclude replays requested while the prompt is open: the user hasn't confirmed those. A pending replay's
     # age is measured from its request.
     row_filter = freeze(row_filter, store.now())

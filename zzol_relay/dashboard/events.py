@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import uuid
+from collections.abc import Sequence
 from typing import Any, cast
 
 from starlette.exceptions import HTTPException
@@ -11,17 +12,22 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.database.audit import AuditEntry
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.dead_letters.sql.consumer_list import ConsumerDeadLetterStore
 from zzol_relay.operations.disagreements import settings_among
+from zzol_relay.operations.filter_words import describe_filter, readable_time
 from zzol_relay.operations.find import Found
 from zzol_relay.operations.formatting import format_payload, parse_event_id, parse_number
 from zzol_relay.outbox.sql.writer import OutboxRecord
 
 _PAGE_SIZE = 50
 _MAX_AUDIT_ENTRIES = 300
+_MAX_CAUSE_EXAMPLES = 20
+"""How many of an audit entry's events are read to find the name of its cause."""
+_TIME_DETAILS = ("since", "until", "found_at")
 _MAX_QUERY_LENGTH = 300
 _MAX_RESULTS = 25
 _SEARCH_SECONDS = 0.02
@@ -102,21 +108,57 @@ class EventPages:
     async def audit(self, request: Request, viewer: Viewer) -> Response:
         below = parse_number(request.query_params.get("below", ""))
         entries = await self._site.fetch(self._site.parts.audit.page, below=below, limit=_PAGE_SIZE)
+        causes = await self._site.fetch(self._name_causes, entries)
+        described = [(entry, _split_detail(entry.detail, causes)) for entry in entries]
         return self._site.render(
-            request, "audit.html", viewer, entries=[(entry, _split_detail(entry.detail)) for entry in entries],
+            request, "audit.html", viewer, entries=described,
             next=entries[-1].id if len(entries) == _PAGE_SIZE else None, begins=below is None,
         )  # fmt: skip
 
+    def _name_causes(self, entries: Sequence[AuditEntry]) -> dict[int, str]:
+        """Name the causes that these entries filtered by. The log stores only a hash, so this needs their events."""
+        parts = self._site.parts
+        names: dict[int, str] = {}
+        for entry in entries:
+            cause = _filter_of(entry.detail).get("cause")
+            if cause is None or cause in names:
+                continue
+            if entry.action in ("replay", "discard"):
+                event_ids = [uuid.UUID(id) for id in entry.detail.get("event_ids", [])[:_MAX_CAUSE_EXAMPLES]]
+                found = parts.dead_letters.store.cause_among(event_ids, cause)
+            else:
+                letters = parts.retries if entry.action.startswith("retries-") else parts.consumer_dead_letters
+                found = letters.store.cause_among(entry.detail.get("ids", [])[:_MAX_CAUSE_EXAMPLES], cause)
+            if found is not None and any(found):
+                names[cause] = " at ".join(filter(None, found))
+        return names
 
-def _split_detail(detail: dict[str, Any]) -> dict[str, Any]:
+
+def _filter_of(detail: dict[str, Any]) -> dict[str, Any]:
+    fields = detail.get("filter")
+    return fields if isinstance(fields, dict) else {}
+
+
+def _filter_in_words(fields: dict[str, Any], causes: dict[int, str]) -> str:
+    """Describe a filter without the IDs of its cause and group, which the dashboard shows nowhere else."""
+    words = [describe_filter({name: value for name, value in fields.items() if name not in ("cause", "group")})]
+    if "cause" in fields:
+        name = causes.get(fields["cause"])
+        words.append(f"caused by {name}" if name else "one selected cause")
+    if "group" in fields:
+        words.append("one group of similar errors")
+    return ", ".join(filter(None, words))
+
+
+def _split_detail(detail: dict[str, Any], causes: dict[int, str]) -> dict[str, Any]:
     """Split an audit entry's ``detail`` into the parts that the template shows."""
-    filter_ = detail.get("filter")
     known = ("event_ids", "ids", "filter", "tag")
+    rest = {name: value for name, value in detail.items() if name not in known and value is not None}
     return {
         "event_ids": list(detail.get("event_ids") or ()),
         "ids": list(detail.get("ids") or ()),
-        "all": isinstance(filter_, dict),
-        "filter": filter_ if isinstance(filter_, dict) else {},
+        "all": isinstance(detail.get("filter"), dict),
+        "filter": _filter_in_words(_filter_of(detail), causes),
         "tag": detail.get("tag"),
-        "rest": {name: value for name, value in detail.items() if name not in known and value is not None},
+        "rest": {name: readable_time(value) if name in _TIME_DETAILS else value for name, value in rest.items()},
     }

@@ -28,6 +28,7 @@ from zzol_relay.dashboard.menu import DeadLetterCounts, format_badge
 from zzol_relay.dashboard.origins import check_csrf
 from zzol_relay.dashboard.shard_names import shard_name
 from zzol_relay.dashboard.stored_errors import explain_errors
+from zzol_relay.operations.filter_words import exact_duration
 from zzol_relay.operations.formatting import (
     format_capped_count,
     format_count,
@@ -74,6 +75,7 @@ class Site:
             capped_count=format_capped_count,
             count=format_count,
             counted=format_quantity,
+            exact_duration=exact_duration,
             explain_errors=explain_errors,
             shard_name=shard_name,
             seconds=format_duration,

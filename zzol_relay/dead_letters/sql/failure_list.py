@@ -529,6 +529,12 @@ class FailureList(Generic[Letter, Id]):
         location = self._location_column()
         return self._db.run("dead_letters", lambda each: describe_cause(each, self._t, number, location=location))
 
+    def cause_among(self, ids: Sequence[Id], cause: int) -> tuple[str, str] | None:
+        """Return a cause's exception type and source location, or None if none of these rows has the cause any more."""
+        has_cause = cause_id(self._t, self._location_column()) == cause
+        rows = self._db.read("dead_letters", select(self._t.c.id).where(self._has_id(ids), has_cause).limit(1))
+        return self.cause_of(rows[0].id) if rows else None
+
     def count_by_consumer(self) -> dict[str, int]:
         """Return the number of rows per consumer. The table must have a ``consumer`` column."""
         consumer = self._t.c.consumer
