@@ -64,7 +64,7 @@ class ScheduledStore:
             # Keep the payload, which is one of the parameters, out of the application's logs.
             error.hide_parameters = True
             if isinstance(error, IntegrityError):
-                raise repeated_timer_id(row.event_id, "was scheduled before") from error
+                raise repeated_timer_id(row.event, "was scheduled before") from error
             raise
 
     def cancel(self, connection: Connection, event_id: uuid.UUID) -> bool:
