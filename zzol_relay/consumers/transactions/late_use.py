@@ -50,8 +50,8 @@ class LateWrites:
         if is_logged and now - self._logged_at >= _LOG_INTERVAL_SECONDS:
             self._logged_at = now
             _log.error(
-                f"refused a write through the session of a handler that has ended; {_ADVICE}",
-                extra={"consumer": self._consumer, "refused_so_far": self._count},
+                "refused a write through the session of a handler that has ended",
+                extra={"consumer": self._consumer, "refused_so_far": self._count, "fix": _ADVICE},
             )
         return RelayError(
             f"this session belongs to a handler of consumer {self._consumer!r} that has ended, so it can no longer"
