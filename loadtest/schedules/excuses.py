@@ -32,8 +32,8 @@ class Excuse(Enum):
         "concepts/guarantees.md",
         "events that are within the stream's retention period or that a consumer still needs",
     )
-    REFUSED = ("concepts/guarantees.md", "The event becomes a dead letter after `max_attempts` failures")
-    CLEANED_UP = ("running/failovers.md", "The cleanup has deleted the events from the database")
+    REFUSED = ("concepts/rare-limits.md", "The event becomes a dead letter after `max_attempts` failures")
+    CLEANED_UP = ("concepts/rare-limits.md", "The cleanup has deleted the events from the database")
     CANNOT_TELL = (
         "concepts/rare-limits.md",
         "the worker can't always tell whether the cleanup has deleted the lost events",
