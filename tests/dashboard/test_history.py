@@ -18,7 +18,7 @@ def store_hour(database, hours_ago, sources):
 
 
 def chart_totals(page):
-    return re.findall(r"<figcaption><span>[^<]+</span><strong>([\d,]+)<", page)
+    return re.findall(r"<figcaption><span>[^<]+</span><span><strong>([\d,]+)<", page)
 
 
 def test_each_period_shows_its_own_totals(database, admin):

@@ -164,3 +164,21 @@ def test_a_locked_row_delays_a_stop_by_only_a_second(engine, make_relay):
         with within(2.0):
             relay.stop()
     wait_until(lambda: all(each.name != "zzol-relay-history" for each in threading.enumerate()))
+
+
+def test_a_successful_replay_counts_as_a_handled_event(engine, make_relay, database):
+    is_repaired = threading.Event()
+    relay = make_relay(engine, STREAMS, start=False)
+
+    @relay.consumer("pay", stream="room", max_attempts=1)
+    def pay_once_repaired(session, event):
+        assert is_repaired.is_set()
+
+    relay.start()
+    record(relay, engine)
+    wait_until(lambda: relay.counters.get("consumer_dead_lettered"))
+    is_repaired.set()
+    relay.consumer_dead_letters.replay(DeadLetterFilter())
+    wait_until(lambda: column(engine, "SELECT status FROM zzol_inbox_dead_letter") != ["PENDING"])
+    relay.stop()
+    assert totals(database, "pay") == (1, 1, 1)

@@ -80,7 +80,7 @@ class TimeAxis(NamedTuple):
 
 
 class HistoryChart(NamedTuple):
-    """``top`` is the highest value, and ``peak`` is the label of the first bar that reaches it."""
+    """``top`` is the highest value, and ``peak`` says when it was first reached."""
 
     total: int
     top: int
@@ -108,7 +108,7 @@ def history_chart(history: History, values: list[int]) -> HistoryChart:
         if value > 0:
             height = round(max(_MIN_BAR_PERCENT, 100 * value / top), 1)
             bars.append(Bar(step, height, f"{_step_label(history, step)}: {value:,}"))
-    peak = f"{_step_label(history, values.index(top))}: {top:,}"
+    peak = f"{top:,} on {_step_label(history, values.index(top))}"
     return HistoryChart(sum(values), top, peak, bars)
 
 

@@ -64,7 +64,7 @@ def cause_of(report: ErrorReport) -> str:
 
 
 class FailureTally:
-    """Counts the failures of a process's consumers until the history takes them. Thread-safe."""
+    """Counts the consumers' failures and successful replays until the history takes them. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -74,6 +74,10 @@ class FailureTally:
         counts = Counts(failed=failed, dead=dead, causes={cause: (failed, dead)})
         with self._lock:
             add_counts(self._sources, {consumer: counts})
+
+    def add_replayed(self, consumer: str) -> None:
+        with self._lock:
+            self._sources.setdefault(consumer, Counts()).done += 1
 
     def take(self) -> Sources:
         """Return the counts since the previous call."""

@@ -187,6 +187,9 @@ class FailurePolicy:
             )
         return result
 
+    def count_applied_replay(self) -> None:
+        self._failures.add_replayed(self._consumer.name)
+
     async def fail_replay(self, dead: Replay, error: Exception) -> None:
         received = entry_from_dead_letter(dead)
         report = self._recorder.report(received, error)

@@ -188,6 +188,7 @@ class WebhookExecution:
         failure = await self._replay_connection.hold_during(lambda: self._sender.send([event], Penalty.LAST_ATTEMPT))
         if failure is None:
             await self._replay_connection.run(functools.partial(self._commit_replay, dead))
+            self._policy.count_applied_replay()
         return failure
 
     async def _after_failed_replay(self, dead: Replay, failure: Failure) -> None:
