@@ -8,7 +8,7 @@ import math
 import os
 import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NoReturn
 
@@ -26,6 +26,7 @@ from zzol_relay.loadtest.errors import EntryError, PlanError, UnreachableError
 from zzol_relay.loadtest.faults import FAULTS, WORKER_FAULTS, parse_fault
 from zzol_relay.loadtest.game.private import standard
 from zzol_relay.loadtest.thresholds import parse_threshold
+from zzol_relay.operations.formatting import parse_duration
 
 if TYPE_CHECKING:
     from zzol_relay.loadtest.capacity.session import RunLoad
@@ -49,6 +50,24 @@ _RUN_HELP = (
     "Shell command that starts your game. Repeat the option for workers or a backend."
     " The web server's command must contain {port}."
 )
+
+
+def _duration_parser(minimum: float) -> Callable[[str], float]:
+    """Return an option parser that accepts a number of seconds, or a duration such as ``2m``."""
+
+    def parse(text: str) -> float:
+        try:
+            seconds = float(text)
+        except ValueError:
+            try:
+                seconds = parse_duration(text)
+            except ConfigurationError as error:
+                raise typer.BadParameter(str(error)) from None
+        if seconds < minimum:
+            raise typer.BadParameter(f"it must be at least {minimum:g} s")
+        return seconds
+
+    return parse
 
 
 def loadtest(
@@ -85,9 +104,17 @@ def loadtest(
         float | None, Option(min=0, help="Transactions per second that record an event. Default: 20 with a database.")
     ] = None,
     seconds: Annotated[
-        float, Option(min=1, help="Duration of the load, or of each --find-capacity step (10 unless set).")
+        float,
+        Option(
+            parser=_duration_parser(minimum=1),
+            metavar="DURATION",
+            help="Duration of the load (90, 90s, 2m), or of each --find-capacity step (10 s unless set).",
+        ),
     ] = 20.0,
-    patience: Annotated[float, Option(min=1, help="Timeout in seconds for joins, responses and events.")] = 10.0,
+    patience: Annotated[
+        float,
+        Option(parser=_duration_parser(minimum=1), metavar="DURATION", help="Timeout for joins, responses and events."),
+    ] = 10.0,
     protobuf: Annotated[bool, Option("--protobuf", help="Use Protobuf instead of JSON.")] = False,
     processes: Annotated[int, Option(min=1, help="Number of load generator processes.")] = 1,
     servers: Annotated[
@@ -120,7 +147,9 @@ def loadtest(
     ramp_up: Annotated[
         float,
         Option(
-            min=0, metavar="SECONDS", help="Start rooms gradually over this period, before --seconds starts counting."
+            parser=_duration_parser(minimum=0),
+            metavar="DURATION",
+            help="Start rooms gradually over this period, before --seconds starts counting.",
         ),
     ] = 0.0,
     find_capacity: Annotated[
