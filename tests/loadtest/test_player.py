@@ -125,3 +125,16 @@ def test_watching_with_an_async_object_logs_a_warning(caplog):
 
     player_on(Mock()).watch(Watcher())
     assert "never awaited" in caplog.text
+
+
+@pytest.mark.parametrize("has_sent_in_turn", [True, False])
+async def test_a_step_without_an_input_does_not_affect_later_inputs(has_sent_in_turn):
+    connection = Mock(publish=AsyncMock())
+    player = player_on(Device("", Mock(), connection))
+    with player.step("turn"):
+        if has_sent_in_turn:
+            await player.publish("deal")
+        with player.step("wait"):
+            pass
+        await player.publish("ready")
+    assert connection.clear_inbox.call_count == 1

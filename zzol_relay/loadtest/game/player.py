@@ -57,7 +57,8 @@ class Device:
     was_refused: bool = False
     """Whether the game refused an input during this turn, even if the script caught the exception."""
     is_joining: bool = False
-    next_input_begins_step: bool = False
+    steps_without_input: set[object] = dataclasses.field(default_factory=set)
+    """A marker for each open step or turn that hasn't sent anything yet."""
     counted_errors: list[BaseException] = dataclasses.field(default_factory=list)
     """Input errors already counted during this turn, so that one that also ends the turn isn't counted twice."""
     cancelled_inputs: int = 0
@@ -82,7 +83,8 @@ def timed_step(shared: Shared, device: Device, row: str) -> Iterator[None]:
     # Count the step on entry, so that the report lists steps in the order they start.
     shared.meter.counts[key] += 1
     shared.meter.counts[f"in a turn {key}"] += not device.is_joining
-    device.next_input_begins_step = True
+    marker = object()
+    device.steps_without_input.add(marker)
     began = time.monotonic()
     try:
         yield
@@ -93,6 +95,8 @@ def timed_step(shared: Shared, device: Device, row: str) -> Iterator[None]:
         for failed in (key, *_pop_timed_out_steps(device, error)):
             shared.meter.counts[f"failed {failed}"] += 1
         raise
+    finally:
+        device.steps_without_input.discard(marker)
     seconds = time.monotonic() - began
     shared.meter.took[key].add(seconds)
     if row == "play" and device.has_waited:
@@ -386,9 +390,9 @@ class Player:
 
     def _begin_input(self) -> None:
         # Discard earlier events. They can't be the response to this input, and would make the step look too fast.
-        if self._device.connection and self._device.next_input_begins_step:
+        if self._device.connection and self._device.steps_without_input:
             self._device.connection.clear_inbox()
-        self._device.next_input_begins_step = False
+        self._device.steps_without_input.clear()
 
     async def _send(self, answer: Awaitable[Any], *, is_move: bool = True) -> Any:
         self._device.has_waited = True
