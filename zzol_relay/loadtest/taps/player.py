@@ -29,13 +29,18 @@ from zzol_relay.loadtest.turns import count_turns
 
 ALTERED = "a publication is not what was published"
 
-_TIMEOUT_SECONDS = 10.0
+_MIN_TIMEOUT_SECONDS = 10.0
+
+
+def _timeout_of(plan: LoadPlan) -> float:
+    """Return how long a player waits for a response."""
+    return max(plan.patience, _MIN_TIMEOUT_SECONDS)
 
 
 def api_of(plan: LoadPlan) -> Endpoint | None:
     """Return the HTTP API endpoint for this process's taps, or None if they are sent over WebSockets."""
     url = f"{plan.api.rstrip('/')}/publish"
-    return Endpoint("--api", url, timeout=_TIMEOUT_SECONDS, connections=API_CONNECTIONS) if plan.api else None
+    return Endpoint("--api", url, timeout=_timeout_of(plan), connections=API_CONNECTIONS) if plan.api else None
 
 
 class Player(ChannelClient):
@@ -49,7 +54,7 @@ class Player(ChannelClient):
             meter,
             target=plan.targets[(room + seat) % len(plan.targets)],
             channel=channel,
-            timeout=_TIMEOUT_SECONDS,
+            timeout=_timeout_of(plan),
             token=plan.token(sub=user),
             channel_token=plan.token(sub=user, channel=channel),
         )
