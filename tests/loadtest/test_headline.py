@@ -1,8 +1,11 @@
 """The headline gives one error rate, and charts use the names from the tables."""
 
+from pathlib import Path
+
 import pytest
 
 from tests.loadtest.measurements import meter_with, plan_with
+from zzol_relay.loadtest.game.result import GameResult
 from zzol_relay.loadtest.page import render
 from zzol_relay.loadtest.result import Result
 
@@ -49,3 +52,9 @@ def test_charts_use_the_names_from_the_latency_table():
     page = render(result)
     assert f">{row.label}: p99</text>" in page
     assert f">{row.label}</text>" in page
+
+
+def test_a_late_load_generator_with_spare_cpu_suggests_a_blocking_call():
+    result = GameResult(plan_with(script=Path("players.py")), "here")
+    result.add(0, meter_with({"lag": [0.4]}))
+    assert any("blocking call" in remark and "time.sleep()" in remark for remark in result.remarks)

@@ -487,6 +487,12 @@ class Result:
                 f"The load generator was the bottleneck: its busiest process used {self.client_cpu:.0%} of a core,"
                 " which inflates the latencies. Raise --processes (up to one per room), or use a larger machine."
             )
+        elif lag > _LATE_MS and plan.script:
+            remarks.append(
+                f"The load generator was delayed ({lag:.0f} ms at p95) by a player's blocking call or a CPU shortage,"
+                " which inflates the latencies. A call such as time.sleep() stops all players in its process, so use"
+                " 'await asyncio.sleep()' or asyncio.to_thread(). Otherwise, run the test on an idle machine."
+            )
         elif lag > _LATE_MS:
             remarks.append(
                 f"The load generator had to wait for the CPU ({lag:.0f} ms at p95), which inflates the latencies."
