@@ -27,8 +27,9 @@ def check_csrf(request: Request, *, scripts: bool) -> None:
     if site is None and origin == "null":
         raise HTTPException(
             403,
-            "The browser hid where this form was submitted from. If you submitted it from this dashboard, your proxy"
-            " probably adds the header 'Referrer-Policy: no-referrer'. Remove that header, or set it to 'same-origin'.",
+            "The browser reports that this form came from a hidden origin, not from this dashboard."
+            " If you did submit it here, your proxy probably adds the header 'Referrer-Policy: no-referrer'."
+            " Remove that header, or set it to 'same-origin'.",
         )
     # Ignore ports, because proxies drop them. X-Forwarded-Host is safe to use because another site can't set it. It may
     # list several hosts, one per proxy.
