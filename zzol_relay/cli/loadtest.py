@@ -25,6 +25,7 @@ from zzol_relay.cli.output import print_json
 from zzol_relay.loadtest.errors import EntryError, PlanError, UnreachableError
 from zzol_relay.loadtest.faults import FAULTS, WORKER_FAULTS, parse_fault
 from zzol_relay.loadtest.game.private import standard
+from zzol_relay.loadtest.stages import parse_stages
 from zzol_relay.loadtest.thresholds import parse_threshold
 from zzol_relay.operations.formatting import parse_duration
 
@@ -40,6 +41,12 @@ _MAX_PRIVATE_ROOMS = 1000
 _INCOMPATIBLE_WITH_SCRIPT = ("token_key", "stream", "api", "api_key", "size", "transactions", "durable")
 _ONLY_IF_PRIVATE = ("servers", "db", "fault", "seed")
 _ONLY_WITH_RUN = ("setup", "ws_path")
+_INCOMPATIBLE_WITH_STAGES = {
+    "rooms": "each stage gives its own number of rooms",
+    "seconds": "the load lasts as long as its stages",
+    "ramp_up": "the first stage is the ramp-up",
+    "find_capacity": "the search chooses its own numbers of rooms",
+}
 _FAULT_HELP = (
     "Inject a fault into the temporary deployment at a given second. Append :SECONDS to set its duration. Repeatable."
     f" Kinds: {', '.join(FAULTS)}. With --run, you can also use"
@@ -152,6 +159,13 @@ def loadtest(
             help="Start rooms gradually over this period, before --seconds starts counting.",
         ),
     ] = 0.0,
+    stage: Annotated[
+        list[str] | None,
+        Option(
+            metavar="DURATION:ROOMS",
+            help="Move linearly to this number of rooms, as in 30s:20. Repeat it to shape the load, such as a spike.",
+        ),
+    ] = None,
     find_capacity: Annotated[
         bool, Option("--find-capacity", help="Raise the number of rooms in steps, until a threshold fails.")
     ] = False,
@@ -201,12 +215,16 @@ def loadtest(
             rate = rate if _is_given(context, "rate") else standard.RATE
         if find_capacity and not _is_given(context, "seconds"):
             seconds = _STEP_SECONDS
+        if stages := parse_stages(stage or ()):
+            _check_stages(context, fault or [])
+            rooms = max(each.rooms for each in stages)
+            seconds = stages[-1].end
         plan = LoadPlan(
             private=Private(servers=servers, database=db, durable=durable, faults=faults, seed=seed, game=game),
             rooms=rooms, players=players, publishers=players if publishers is None else publishers, rate=rate,
             size=size, seconds=seconds, drops=drops, patience=patience, protobuf=protobuf, processes=processes,
             transactions=_DEFAULT_TPS if transactions is None else transactions, api=api and checked_url("--api", api),
-            ramp_up=ramp_up, thresholds=tuple(map(parse_threshold, threshold or ())),
+            ramp_up=ramp_up, stages=stages, thresholds=tuple(map(parse_threshold, threshold or ())),
             taps_are_optional=not any(_is_given(context, name) for name in ("publishers", "rate", "size")),
         )  # fmt: skip
         keys = {name: key for name, key in (("token_key", token_key), ("api_key", api_key)) if key is not None}
@@ -264,6 +282,17 @@ def _check_combination(
             )
     if standard.STANDARD in faults:
         raise PlanError(f"--fault {standard.STANDARD} tests your own game, so it needs a players file and --run")
+
+
+def _check_stages(context: typer.Context, faults: list[str]) -> None:
+    for name, reason in _INCOMPATIBLE_WITH_STAGES.items():
+        if _is_given(context, name):
+            raise PlanError(f"--{name.replace('_', '-')} can't be used with --stage, because {reason}")
+    if standard.STANDARD in faults:
+        raise PlanError(
+            f"--fault {standard.STANDARD} can't be used with --stage, because it plans its own load and timing."
+            " Give each fault as KIND@SECOND, counted from the start of the first stage."
+        )
 
 
 def _own_game(run: list[str], setup: list[str], path: str, faults: list[str]) -> OwnGame:
@@ -365,7 +394,8 @@ def _check(plan: LoadPlan, *, needs_database: bool) -> None:
         raise PlanError("--api needs its key: set ZZOL_API_KEY, or use --config")
     for fault in plan.private.faults:
         if fault.at >= plan.seconds:
-            raise PlanError(f"the fault {fault} would start after the load has ended (--seconds {plan.seconds:g})")
+            length = f"the stages last {plan.seconds:g} s" if plan.stages else f"--seconds {plan.seconds:g}"
+            raise PlanError(f"the fault {fault} would start after the load has ended ({length})")
 
 
 def _check_search(plan: LoadPlan, *, find_capacity: bool, max_rooms: int | None, has_faults: bool) -> None:

@@ -6,6 +6,7 @@ One runner drives two scenarios, each in its own subpackage. In ``taps``, built-
 In ``game``, players follow the user's test script. The runner doesn't import either scenario.
 
 1. ``plan`` holds a run's options, ``target`` reads the user's settings, and ``errors`` defines the startup errors.
+   ``stages`` decides when each room starts and stops, and ``stage_result`` holds a stage's measurements.
 2. ``runner`` is the parent process. Its ``Load`` polls the players, enforces deadlines, handles Ctrl-C and injects
    faults. A ``Scenario`` tells it when the load is over and what the players should have received.
 3. ``player_group`` runs many players in a child process, which ``processes`` starts. Players connect through ``sdk``.

@@ -51,6 +51,7 @@ def line_chart(
     y_range: tuple[float, float],
     marks: tuple[str, Sequence[float]] = ("", ()),
     labels: Sequence[tuple[str, float]] = (),
+    bands: Sequence[tuple[str, float, float]] = (),
     text: str,
     grid: str,
     colors: Sequence[str],
@@ -59,7 +60,8 @@ def line_chart(
     """Render a line chart as SVG.
 
     ``marks`` gives the legend name and the x positions of vertical dashed lines, and ``labels`` are drawn above those
-    lines. ``text``, ``grid`` and ``colors`` are CSS colors. ``options`` are passed to pygal.
+    lines. ``bands`` gives the name, start and end of consecutive x ranges, which are shaded alternately. ``text``,
+    ``grid`` and ``colors`` are CSS colors. ``options`` are passed to pygal.
     """
     style = Style(
         background="transparent",
@@ -100,6 +102,7 @@ def line_chart(
         vertical = [point for x in times for point in ((x, low), (x, high), (x, None))]
         plot.add(name, vertical, stroke_style={"width": 1.2, "dasharray": "4,3"}, allow_interruptions=True)
     plot.add_xml_filter(lambda root: _add_labels(root, plot, placed, colors[-1]))
+    plot.add_xml_filter(lambda root: _add_bands(root, plot, bands, text))
     plot.add_xml_filter(_remove_scripts)
     return str(plot.render(is_unicode=True))
 
@@ -191,6 +194,22 @@ def _add_labels(root: Any, plot: Any, labels: Sequence[_Label], color: str) -> A
         place = {"x": plot.view.x(label.x), "y": -3 - label.row * _ROW}
         node = plot.svg.node(plot.nodes["plot"], "text", class_="mark", style=style, **place)
         node.text = label.text
+    return root
+
+
+def _add_bands(root: Any, plot: Any, bands: Sequence[tuple[str, float, float]], color: str) -> Any:
+    """Shade every other band, and name each band at the top of the plot."""
+    for index, (name, start, end) in enumerate(bands):
+        left = plot.view.x(start)
+        width = plot.view.x(end) - left
+        if index % 2:
+            style = f"fill: {color}; fill-opacity: .12"
+            plot.svg.node(plot.nodes["plot"], "rect", style=style, x=left, y=0, width=width, height=plot.view.height)
+        style = f"fill: {color}; font-size: 12px; text-anchor: middle"
+        node = plot.svg.node(plot.nodes["plot"], "text", class_="band", style=style, x=left + width / 2, y=18)
+        # In a narrow band, "stage 3" becomes "3".
+        has_room = len(name) * _LETTER < width
+        node.text = name if has_room else name.rpartition(" ")[2]
     return root
 
 

@@ -48,6 +48,7 @@ def render(result: Result) -> str:
         return {label: of(name) for name, label in names.items() if result.total.counts[name]}
 
     marks = [FaultMark(kind, at, over) for kind, at, over in result.faults]
+    bands = [(f"stage {each.stage.number}", each.stage.start, each.end) for each in result.stages]
     took = result.total.took
     latencies = {
         f"{label}: p{p}": latency(metric, p / 100) for label, metric in result.plotted.items() for p in (50, 99)
@@ -68,11 +69,11 @@ def render(result: Result) -> str:
         result=result,
         footer=footer(),
         plots=[
-            ("Latency over time, ms", log_chart(latencies, marks, **_LEGEND)),
+            ("Latency over time, ms", log_chart(latencies, marks, bands=bands, **_LEGEND)),
             ("Latency by percentile, ms", distribution_chart(distributions, **_LEGEND)),
-            ("Requests per second", linear_chart(inputs, marks, **_LEGEND)),
-            ("Deliveries per second", linear_chart(rates(delivered="deliveries"), marks)),
-            ("Connected players", linear_chart(rates(inside="players"), marks)),
-            ("Load generator CPU, % of a core", linear_chart({"busiest process": cpu}, marks)),
+            ("Requests per second", linear_chart(inputs, marks, bands=bands, **_LEGEND)),
+            ("Deliveries per second", linear_chart(rates(delivered="deliveries"), marks, bands=bands)),
+            ("Connected players", linear_chart(rates(inside="players"), marks, bands=bands)),
+            ("Load generator CPU, % of a core", linear_chart({"busiest process": cpu}, marks, bands=bands)),
         ],
     )

@@ -17,6 +17,7 @@ from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.pyjwt_versions import signing_key
 from zzol_relay.loadtest.errors import PlanError
 from zzol_relay.loadtest.faults import Fault
+from zzol_relay.loadtest.stages import Stage, lifetimes
 from zzol_relay.loadtest.thresholds import Threshold
 
 SOCKET_PATH = "/connection/websocket"
@@ -79,6 +80,8 @@ class LoadPlan:
     seconds: float
     """The measured duration, after ramp-up and warm-up."""
     ramp_up: float = 0.0
+    stages: tuple[Stage, ...] = ()
+    """With stages, ``rooms`` is their peak and ``seconds`` is their total duration."""
     warm_up: int = 0
     """Seconds of full load between the ramp-up and ``seconds``. Thresholds ignore them."""
     thresholds: tuple[Threshold, ...] = ()
@@ -109,6 +112,11 @@ class LoadPlan:
         return self.rooms * self.players
 
     @property
+    def total_rooms(self) -> int:
+        """The number of rooms over the whole load. It exceeds ``rooms`` if new rooms replace stopped ones."""
+        return len(lifetimes(self.stages)) if self.stages else self.rooms
+
+    @property
     def measured_from(self) -> int:
         """When the measured period starts, in seconds into the load. Rounded up, as processes report whole seconds."""
         return math.ceil(self.ramp_up) + self.warm_up
@@ -121,15 +129,29 @@ class LoadPlan:
     @property
     def initial_rooms(self) -> int:
         """The number of rooms that join before the load. With a ramp-up, one still does, so bad settings fail early."""
-        return 1 if self.ramp_up else self.rooms
+        return 1 if self.ramp_up or self.stages else self.rooms
 
     def start_of(self, room: int) -> float:
         """Return when this room joins, in seconds into the load."""
+        if self.stages:
+            return lifetimes(self.stages)[room].start
         return self.ramp_up * room / self.rooms
+
+    def joined_by(self, room: int) -> float:
+        """Return when this room should have finished joining: at the end of the ramp-up, or of its stage."""
+        return lifetimes(self.stages)[room].joined_by if self.stages else self.measured_from
+
+    def end_of(self, room: int) -> float:
+        """Return when this room stops playing, in seconds into the load."""
+        return lifetimes(self.stages)[room].end if self.stages else self.duration
+
+    def stops_early(self, room: int) -> bool:
+        return self.end_of(room) < self.duration
 
     def load_seconds(self, elapsed: float) -> float:
         """Return how long the average room should have been playing after ``elapsed`` seconds."""
-        return sum(max(0.0, elapsed - self.start_of(room)) for room in range(self.rooms)) / self.rooms
+        played = (min(elapsed, self.end_of(room)) - self.start_of(room) for room in range(self.total_rooms))
+        return sum(max(0.0, seconds) for seconds in played) / self.rooms
 
     @property
     def runs_until_recovered(self) -> bool:

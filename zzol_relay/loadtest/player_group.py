@@ -6,6 +6,9 @@ The child sends ``Entered`` messages while the initial rooms join, and then ``RE
 time, after which the child reports a ``Second`` every second. The parent may send ``FINISH`` or ``STOP``. Finally, it
 sends the scenario's verification command, which the child answers with its ``Verdict``.
 
+A room that stops before the end of the load sends ``RoomStopped``, and the parent replies with ``RecordedInRoom``. The
+players disconnect only once they have received everything. Otherwise they stay, and are verified like all the others.
+
 Times come from ``time.monotonic()``, which all processes on a machine share.
 """
 
@@ -25,7 +28,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from multiprocessing.connection import Connection
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -41,8 +44,12 @@ FINISH = "finish"
 """Tells players that are playing past the planned end to finish their turns."""
 MAX_WAIT_FACTOR = 10
 """The final wait is at most this multiple of the player timeout (``--patience``), even if messages keep arriving."""
+DEPARTURE_POLL_SECONDS = 0.25
+"""How often a room that has stopped early checks whether its players may disconnect."""
 
 _LAG_SAMPLE_SECONDS = 0.05
+_IN_FLIGHT_SECONDS = 0.5
+"""How long a stopped room waits for the events that its last inputs caused, and for duplicates."""
 _EXIT_TIMEOUT_SECONDS = 5.0
 _LATE_JOIN_SECONDS = 1.0
 """Grace period before a room counts as late. The last room only starts joining just before the ramp-up ends."""
@@ -61,6 +68,20 @@ class RoomJoined(NamedTuple):
     """All players of this room have joined during the ramp-up."""
 
     room: int
+
+
+class RoomStopped(NamedTuple):
+    """This room has stopped playing before the end of the load."""
+
+    room: int
+    channels: Collection[str]
+
+
+class RecordedInRoom(NamedTuple):
+    """The reply to ``RoomStopped``: the room's recorded events so far, in the scenario's own format."""
+
+    room: int
+    events: Any
 
 
 class Second(NamedTuple):
@@ -92,6 +113,9 @@ class PlayerGroup(abc.ABC, Generic[_Command]):
         self._meter = meter
         self._commands: asyncio.Queue[Any] = asyncio.Queue()
         self._may_finish = asyncio.Event()
+        self._departures: list[asyncio.Task[None]] = []
+        """One task for each room that has stopped early, which disconnects its players."""
+        self._replies: dict[int, asyncio.Future[Any]] = {}
 
     async def run(self) -> None:
         """Run until the parent closes the pipe."""
@@ -112,7 +136,7 @@ class PlayerGroup(abc.ABC, Generic[_Command]):
         async with asyncio.TaskGroup() as tasks:
             reporting = tasks.create_task(_report_seconds(self._pipe, self._meter, began, self._inside))
             playing = self._begin(tasks, began + self._plan.duration)
-            while (command := await self._commands.get()) in (FINISH, STOP):
+            while (command := await self._next_command()) in (FINISH, STOP):
                 self._may_finish.set()
                 if command == STOP:
                     for task in playing:
@@ -120,6 +144,26 @@ class PlayerGroup(abc.ABC, Generic[_Command]):
             verdict = await self._verify(command)
             reporting.cancel()
         self._pipe.send(verdict)
+
+    async def _next_command(self) -> Any:
+        """Return the next command for the whole process, and pass on the replies to single rooms meanwhile."""
+        while isinstance(command := await self._commands.get(), RecordedInRoom):
+            if reply := self._replies.get(command.room):
+                reply.set_result(command.events)
+        return command
+
+    async def _recorded_in(self, room: int, channels: Collection[str]) -> Any:
+        """Tell the parent that the room has stopped, and return the recorded events that its players must receive."""
+        await asyncio.sleep(_IN_FLIGHT_SECONDS)
+        reply = self._replies[room] = asyncio.Future()
+        self._pipe.send(RoomStopped(room, channels))
+        return await asyncio.shield(reply)
+
+    async def _cancel_departures(self) -> None:
+        """Keep the stopped rooms that are still connected, so that the final verification can wait for them."""
+        for task in self._departures:
+            task.cancel()
+        await asyncio.gather(*self._departures, return_exceptions=True)
 
     async def _join_in_ramp_up(self, room: int, end: float, join: Callable[[], Awaitable[None]]) -> bool:
         """Join the room at its scheduled time. On failure, notify the parent and return False."""
@@ -133,7 +177,7 @@ class PlayerGroup(abc.ABC, Generic[_Command]):
         except PlanError as error:
             self._pipe.send(error)
             return False
-        self._meter.counts["late rooms"] += time.monotonic() > began + plan.measured_from + _LATE_JOIN_SECONDS
+        self._meter.counts["late rooms"] += time.monotonic() > began + plan.joined_by(room) + _LATE_JOIN_SECONDS
         self._pipe.send(RoomJoined(room))
         return True
 

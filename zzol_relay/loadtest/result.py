@@ -17,6 +17,8 @@ from zzol_relay.base.plurals import quantity
 from zzol_relay.loadtest.machine import describe_machine
 from zzol_relay.loadtest.meter import Latencies, Meter
 from zzol_relay.loadtest.plan import LoadPlan, redact_url
+from zzol_relay.loadtest.stage_result import StageResult
+from zzol_relay.loadtest.stages import Stage
 from zzol_relay.loadtest.thresholds import Evaluation, Samples, rounded, warnings_about
 from zzol_relay.loadtest.turns import TurnCounts
 from zzol_relay.loadtest.wording import deliveries
@@ -93,6 +95,11 @@ class Disturbance(NamedTuple):
     over: float
     disturbed_seconds: int
     meanwhile: list[str]
+
+
+def _figures(latencies: Latencies) -> dict[str, Any]:
+    percentiles = {name: round(latencies.percentile(share), 2) for name, share in _QUANTILES.items()}
+    return {"count": latencies.total(), **percentiles}
 
 
 def counted(*parts: tuple[int, str]) -> str:
@@ -179,13 +186,20 @@ class Result:
         load = [f"{plan.rooms * plan.publishers * plan.rate:,g} taps"] * bool(plan.publishers)
         load += [f"{plan.transactions:,g} transactions"] * bool(self.recording)
         return (
-            f"{quantity(plan.clients, 'player')} in {quantity(plan.rooms, 'room')} (channels {plan.prefix}*),"
+            f"{self._peak_players} in {quantity(plan.rooms, 'room')} (channels {plan.prefix}*),"
             f" with {' and '.join(load)} per second for {self._length()}, on {self.where}."
         )
+
+    @property
+    def _peak_players(self) -> str:
+        players = quantity(self.plan.clients, "player")
+        return f"Up to {players}" if self.plan.stages else players
 
     def _length(self) -> str:
         plan = self.plan
         length = f"{round(self.seconds, 1):g} s"
+        if plan.stages:
+            return f"{length} in {quantity(len(plan.stages), 'stage')}"
         if not plan.measured_from:
             return length
         return f"{length}, including {plan.measured_from} s of {'ramp-up' if plan.ramp_up else 'warm-up'}"
@@ -202,7 +216,11 @@ class Result:
 
     @property
     def achieved_rate(self) -> float:
-        return self.rate_of("sent") if self.plan.publishers else self.rate_of("committed", "rolled_back", "failed")
+        return self.rate_of(*self._load_counters)
+
+    @property
+    def _load_counters(self) -> tuple[str, ...]:
+        return ("sent",) if self.plan.publishers else ("committed", "rolled_back", "failed")
 
     def rate_of(self, *counts: str) -> float:
         """Return the combined per-second rate of the named counters over the measured period."""
@@ -212,17 +230,70 @@ class Result:
 
     @property
     def samples(self) -> Samples:
-        rows = {metric: self.measured.took.get(metric, Latencies()) for metric in LATENCY_LABELS}
+        return self._samples_in(self.measured, self.total)
+
+    def _samples_in(self, measured: Meter, total: Meter) -> Samples:
+        """Return the samples of a period. ``total`` also includes the joins that led up to it."""
+        rows = {metric: measured.took.get(metric, Latencies()) for metric in LATENCY_LABELS}
         # Use the totals, because players join before the measured period.
-        rows["join"] = self.total.took.get("join", Latencies())
+        rows["join"] = total.took.get("join", Latencies())
         aliases = {
             name: metric for metric, label in LATENCY_LABELS.items() for name in (label, label.partition(",")[0])
         }
-        return Samples(self.measured.error_percent, rows, ("tap", "recorded", "commit"), aliases)
+        return Samples(measured.error_percent, rows, ("tap", "recorded", "commit"), aliases)
 
     @property
     def evaluations(self) -> list[Evaluation]:
-        return [threshold.evaluate(self.samples) for threshold in self.plan.thresholds]
+        """Each threshold's result in the stage that missed it by the most, or otherwise in the whole run."""
+        missed = [each for stage in self.stages for each in stage.evaluations if not each.passed]
+        evaluations = []
+        for threshold in self.plan.thresholds:
+            in_stages = [each for each in missed if each.threshold == threshold]
+            worst = max(in_stages, key=lambda each: each.value or 0.0, default=None)
+            evaluations.append(worst or threshold.evaluate(self.samples))
+        return evaluations
+
+    @property
+    def stages(self) -> list[StageResult]:
+        """The results of the stages that the load has reached."""
+        reached = min(self.whole_seconds, math.floor(self.seconds))
+        return [self._stage_result(each, min(each.end, reached)) for each in self.plan.stages if each.start < reached]
+
+    def _stage_result(self, stage: Stage, end: int) -> StageResult:
+        meter = Meter()
+        for second in range(stage.start, end):
+            meter.add(self.timeline[second])
+        samples = self._samples_of_stage(meter)
+        thresholds = self.plan.thresholds if stage.holds_level else ()
+        evaluations = [threshold.evaluate(samples)._replace(stage=stage.number) for threshold in thresholds]
+        return StageResult(
+            stage=stage,
+            end=end,
+            players=self.timeline[end - 1].counts["inside"],
+            rate=sum(meter.counts[name] for name in self._load_counters) / (end - stage.start),
+            meter=meter,
+            latencies={row: _figures(latencies) for row, latencies in samples.rows.items() if latencies},
+            evaluations=[each for each in evaluations if each.value is not None],
+        )
+
+    def _samples_of_stage(self, meter: Meter) -> Samples:
+        return self._samples_in(meter, meter)
+
+    @property
+    def stage_latency_row(self) -> str:
+        """The row whose percentiles the table of stages shows."""
+        return "tap" if self.plan.publishers else "recorded"
+
+    @property
+    def stage_table(self) -> list[dict[str, str]]:
+        """One line for each stage, by column heading."""
+        lines = []
+        for stage in self.stages:
+            cells = stage.cells(self.load_name, self.stage_latency_row)
+            if self.plan.thresholds:
+                cells["thresholds"] = stage.threshold_outcome
+            lines.append(cells)
+        return lines
 
     @property
     def missed_error_threshold(self) -> bool:
@@ -290,8 +361,12 @@ class Result:
         elif missed:
             headline = f"{headline.removesuffix('.')}. The run also missed {thresholds}."
         if self.passed and (late := self.total.counts["late rooms"]):
-            headline = f"{headline} However, {quantity(late, 'room')} finished joining only after the ramp-up."
+            headline = f"{headline} However, {quantity(late, 'room')} finished joining only after {self._join_period}."
         return headline
+
+    @property
+    def _join_period(self) -> str:
+        return "the planned stage" if self.plan.stages else "the ramp-up"
 
     @property
     def failure_summary(self) -> str:
@@ -352,6 +427,9 @@ class Result:
     def _peak_seconds(self) -> range:
         """The seconds at full load, or the last few seconds if the load stopped during ramp-up."""
         end = math.ceil(self.seconds)
+        if begun := [stage for stage in self.plan.stages if stage.start < end]:
+            peak = max(begun, key=lambda stage: (stage.rooms, stage.holds_level))
+            return range(peak.start, min(peak.end, end))
         return range(self.plan.measured_from, end) or range(max(0, end - _LAST_RAMP_UP_SECONDS), end)
 
     @property
@@ -418,7 +496,7 @@ class Result:
             remarks.append(f"The test stopped early because a room's players couldn't join.\n{self.join_failure}")
         if late := self.total.counts["late rooms"]:
             rooms = quantity(late, "room was", "rooms were")
-            remarks.append(f"{rooms} still joining after the ramp-up, so the load was lower than planned.")
+            remarks.append(f"{rooms} still joining after {self._join_period}, so the load was lower than planned.")
         if self.plan.thresholds and self.faults:
             remarks.append("The thresholds also apply to measurements taken during faults.")
         return [*remarks, *warnings_about(self.plan.thresholds)]
@@ -529,6 +607,7 @@ class Result:
             "exact": self.exact,
             "passed": self.passed,
             "thresholds": [each.as_json() for each in self.evaluations],
+            "stages": [each.as_json() for each in self.stages],
             "error_percent": self.total.error_percent,
             "turns": TurnCounts.of(self.total).as_json(),
             **self.flaws,

@@ -82,6 +82,7 @@ def print_result(result: Result, *, stderr: bool) -> None:
     for label, meaning in result.row_meanings.items():
         console.print(f"  ({label}: {meaning})", style="dim")
     console.print()
+    _print_stages(console, result)
     for fault in result.disturbances:
         noticed = f", players affected for {fault.disturbed_seconds} s" if fault.disturbed_seconds else ""
         console.print(f"{fault.kind} from {fault.at:.1f} s to {fault.over:.1f} s{noticed}", style="bold")
@@ -96,6 +97,20 @@ def print_result(result: Result, *, stderr: bool) -> None:
     if result.traceback:
         console.print(f"\n{result.traceback}", style="red")
     print_headline(console, result.headline, result.failure_summary, passed=result.passed)
+
+
+def _print_stages(console: Console, result: Result) -> None:
+    lines = result.stage_table
+    if not lines:
+        return
+    widths = {heading: max(len(heading), *(len(line[heading]) for line in lines)) for heading in lines[0]}
+    console.print("  ".join(heading.rjust(width) for heading, width in widths.items()), style="bold")
+    for line in lines:
+        text = "  ".join(line[heading].rjust(width) for heading, width in widths.items())
+        console.print(text, style="red" if line.get("thresholds") == "missed" else None)
+    console.print(
+        f"  (players: connected at the stage's end; percentiles: {result.stage_latency_row}, ms)\n", style="dim"
+    )
 
 
 def print_headline(console: Console, headline: str, failure_summary: str, *, passed: bool) -> None:

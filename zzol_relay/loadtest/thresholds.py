@@ -102,6 +102,8 @@ class Evaluation(NamedTuple):
     value: float | None
     row: str = ""
     existing_rows: tuple[str, ...] = ()
+    stage: int | None = None
+    """The number of the stage that was measured, or None for the whole run."""
 
     @property
     def passed(self) -> bool:
@@ -118,7 +120,8 @@ class Evaluation(NamedTuple):
             existing = f"; rows with samples: {', '.join(self.existing_rows)}" if self.existing_rows else ""
             return f"{threshold.metric(threshold.row)} had no samples{existing}"
         subject = "the error rate" if threshold.percentile is None else threshold.metric(self.row)
-        return f"{subject} was {rounded(self.value)} {threshold.unit}"
+        where = f" in stage {self.stage}" if self.stage else ""
+        return f"{subject} was {rounded(self.value)} {threshold.unit}{where}"
 
     def as_json(self) -> dict[str, Any]:
         return {

@@ -15,6 +15,7 @@ import orjson
 from zzol_relay.base.background.callables import warn_if_async
 from zzol_relay.hub.wire.codes import ErrorCode, RefusedError
 from zzol_relay.loadtest.game.channel import Channel
+from zzol_relay.loadtest.game.log import Membership
 from zzol_relay.loadtest.game.outages import Outages
 from zzol_relay.loadtest.game.shared import SentAwayError, ServerError, Shared, TimeoutAfterDropError, UnansweredError
 from zzol_relay.loadtest.plan import redact_url
@@ -78,6 +79,11 @@ class Connection:
     @property
     def is_returning(self) -> bool:
         return self._is_missing_somewhere() and not self.is_rejected
+
+    @property
+    def memberships(self) -> dict[str, Membership]:
+        """The player's membership of each channel that it hasn't left."""
+        return {name: each.membership for name, each in self._channels.items() if each.membership.state != "left"}
 
     @property
     def has_recovered(self) -> bool:

@@ -49,6 +49,8 @@ class Membership:
     state: Literal["inside", "away", "left"] = "away"
     surely_inside_at: float = math.inf
     """The join time plus the player timeout. A direct event first seen after that cannot predate the join."""
+    due_at_departure: frozenset[str] | None = None
+    """If the player left because its room stopped early: the IDs of the events that existed by then."""
 
 
 @dataclasses.dataclass(slots=True)

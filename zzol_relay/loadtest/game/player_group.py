@@ -12,7 +12,7 @@ import re
 import sys
 import time
 import warnings
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from multiprocessing.connection import Connection as Pipe
 from typing import Any, NamedTuple
@@ -21,12 +21,21 @@ from zzol_relay.base.batches import batched
 from zzol_relay.loadtest.errors import JoinError, PlanError, UnreachableError
 from zzol_relay.loadtest.game.check import Checked, run_check
 from zzol_relay.loadtest.game.connection import Connection
+from zzol_relay.loadtest.game.departure import Departure
+from zzol_relay.loadtest.game.log import Membership
 from zzol_relay.loadtest.game.room import Room, ScriptError
 from zzol_relay.loadtest.game.script import Script
 from zzol_relay.loadtest.game.shared import Shared, Turn
 from zzol_relay.loadtest.game.verifier import Findings, Verifier
 from zzol_relay.loadtest.plan import LoadPlan
-from zzol_relay.loadtest.player_group import MAX_WAIT_FACTOR, Entered, PlayerGroup, Verdict, run_process
+from zzol_relay.loadtest.player_group import (
+    DEPARTURE_POLL_SECONDS,
+    MAX_WAIT_FACTOR,
+    Entered,
+    PlayerGroup,
+    Verdict,
+    run_process,
+)
 from zzol_relay.loadtest.sql.recorded import PublishedRow
 
 _JOIN_CONCURRENCY = 20
@@ -138,7 +147,7 @@ class _GameGroup(PlayerGroup[Compare]):
         # Reset the counts, so that events delivered while joining can't mask a load that delivers none.
         del self._meter.counts["delivered"]
         del self._meter.counts["errors"]
-        playing = tasks.create_task(self._play(end))
+        playing = tasks.create_task(self._play(tasks, end))
         tasks.create_task(self._report_until_done(playing, began=end - self._plan.duration))
         return [playing]
 
@@ -185,7 +194,7 @@ class _GameGroup(PlayerGroup[Compare]):
         script = self._script = Script(plan.script)
         if plan.private.game and self._number == 0 and (check := script.read_check()):
             self._check = lambda: run_check(script, check, MAX_WAIT_FACTOR * plan.patience)
-        numbers = range(self._number, plan.rooms, plan.processes)
+        numbers = range(self._number, plan.total_rooms, plan.processes)
         self._rooms = [Room(plan, self._shared, script, number) for number in numbers]
         initial = [room for room in self._rooms if room.number < plan.initial_rooms]
         # Join the first room on its own, so that a faulty script leaves little data behind in the game.
@@ -195,20 +204,53 @@ class _GameGroup(PlayerGroup[Compare]):
                     raise error
             self._pipe.send(Entered(len(rooms) * plan.players))
 
-    async def _play(self, end: float) -> None:
+    async def _play(self, background: asyncio.TaskGroup, end: float) -> None:
         try:
             async with asyncio.TaskGroup() as tasks:
                 for room in self._rooms:
-                    tasks.create_task(self._play_in(room, end))
+                    tasks.create_task(self._play_in(background, room, end))
         except* ScriptError as errors:
             error: BaseException = errors
             while isinstance(error, BaseExceptionGroup):
                 error = error.exceptions[0]
             self._pipe.send(Broken(str(error)))
 
-    async def _play_in(self, room: Room, end: float) -> None:
-        if await self._join_in_ramp_up(room.number, end, lambda: self._join_under_load(room)):
+    async def _play_in(self, background: asyncio.TaskGroup, room: Room, end: float) -> None:
+        plan = self._plan
+        if not await self._join_in_ramp_up(room.number, end, lambda: self._join_under_load(room)):
+            return
+        if not plan.stops_early(room.number):
             await room.play(end, self._may_finish)
+            return
+        may_finish = asyncio.Event()
+        may_finish.set()
+        await room.play(end - plan.duration + plan.end_of(room.number), may_finish)
+        self._departures.append(background.create_task(self._depart(room)))
+
+    async def _depart(self, room: Room) -> None:
+        """Disconnect the room's players once they have received everything that was sent to their channels."""
+        await self._reconnect([room])
+        connections = self._connections([room])
+        memberships: defaultdict[str, list[Membership]] = defaultdict(list)
+        for connection in connections:
+            for channel, membership in connection.memberships.items():
+                memberships[channel].append(membership)
+        rows = await self._recorded_in(room.number, set(memberships))
+        departures = [
+            Departure(channel, self._shared.logs[channel], members, rows.get(channel, ()))
+            for channel, members in memberships.items()
+        ]
+        # An event of a type that nobody has received is either hidden on purpose or still in flight. Wait to find out.
+        assume_hidden_at = time.monotonic() + self._plan.patience
+        while True:
+            await asyncio.sleep(DEPARTURE_POLL_SECONDS)
+            visible_types = self._types() if time.monotonic() > assume_hidden_at else None
+            are_subscribed = all(each.is_subscribed for each in connections)
+            if are_subscribed and all(each.is_complete(visible_types) for each in departures):
+                break
+        for departure in departures:
+            departure.record()
+        await asyncio.gather(*(device.close() for device in room.devices))
 
     async def _join_under_load(self, room: Room) -> None:
         try:
@@ -227,14 +269,19 @@ class _GameGroup(PlayerGroup[Compare]):
             await asyncio.wait([playing], timeout=_REPORT_INTERVAL_SECONDS if self._plan.runs_until_recovered else None)
             is_over = playing.done()
             self._report_progress(began)
+        await self._cancel_departures()
+        await self._reconnect(self._rooms)
+        self._pipe.send(Played(set(self._shared.logs), self._types(), self._streams()))
+
+    async def _reconnect(self, rooms: Sequence[Room]) -> None:
+        """Bring back the disconnected players of rooms that have finished playing."""
         # Reconnect players whose last input got no reply. Only a new connection shows if the server still admits them.
-        for room in self._rooms:
+        for room in rooms:
             for device in room.devices:
                 if device.last_input_unanswered and device.connection:
                     await device.connection.drop()
-        away = [each for each in self._connections() if each.is_returning]
+        away = [each for each in self._connections(rooms) if each.is_returning]
         await asyncio.gather(*(each.connect() for each in away))
-        self._pipe.send(Played(set(self._shared.logs), self._types(), self._streams()))
 
     def _report_progress(self, began: float) -> None:
         turns = self._shared.turns
@@ -244,13 +291,13 @@ class _GameGroup(PlayerGroup[Compare]):
         self._pipe.send(Progress(self._number, turns, successes, complete_until))
         turns.clear()
 
-    def _connections(self) -> list[Connection]:
-        """Return the connections that haven't been closed.
+    def _connections(self, rooms: Sequence[Room] = ()) -> list[Connection]:
+        """Return the connections that haven't been closed, in these rooms or by default in all of them.
 
         The end of the load can interrupt ``Player.enter`` between closing one connection and opening the next. Such a
         player must not count as stranded.
         """
-        latest = (device.connection for room in self._rooms for device in room.devices)
+        latest = (device.connection for room in rooms or self._rooms for device in room.devices)
         return [connection for connection in latest if connection and not connection.is_closed]
 
     def _inside(self) -> int:

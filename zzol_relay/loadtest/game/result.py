@@ -15,7 +15,7 @@ from zzol_relay.base.plurals import quantity
 from zzol_relay.loadtest.game.outages import LONG_DISCONNECTION, SILENCE
 from zzol_relay.loadtest.game.player import ACTIVE_TURN, BUILT_IN_STEPS, STEP
 from zzol_relay.loadtest.game.shared import Turn
-from zzol_relay.loadtest.meter import Latencies
+from zzol_relay.loadtest.meter import Latencies, Meter
 from zzol_relay.loadtest.result import FLAWS, LATENCY_LABELS, Result, Row
 from zzol_relay.loadtest.thresholds import Samples
 
@@ -64,7 +64,7 @@ class GameResult(Result):
     def description(self) -> str:
         plan = self.plan
         return (
-            f"{quantity(plan.clients, 'player')} from {plan.script} in {quantity(plan.rooms, 'room')},"
+            f"{self._peak_players} from {plan.script} in {quantity(plan.rooms, 'room')},"
             f" with {plan.rooms * plan.publishers * plan.rate:,g} turns per second for {self._length()},"
             f" on {self.where}."
         )
@@ -106,8 +106,9 @@ class GameResult(Result):
     def warnings(self) -> list[str]:
         sentences = []
         if disconnections := self.total.took.get(LONG_DISCONNECTION):
+            players = self.plan.total_rooms * self.plan.players
             sentences.append(
-                f"{disconnections.total():,} of {self.plan.clients:,} players were disconnected"
+                f"{disconnections.total():,} of {players:,} players were disconnected"
                 f" for up to {disconnections.percentile(1.0) / 1000:,.0f} s."
             )
         counts = self.total.counts
@@ -122,28 +123,37 @@ class GameResult(Result):
         return "turns"
 
     @property
-    def achieved_rate(self) -> float:
-        return self.rate_of(f"{STEP}play")
+    def _load_counters(self) -> tuple[str, ...]:
+        return (f"{STEP}play",)
 
     @property
-    def samples(self) -> Samples:
+    def stage_latency_row(self) -> str:
+        named = (name for name in self.samples.default_rows if name not in BUILT_IN_STEPS)
+        return next(named, "play")
+
+    def _samples_of_stage(self, meter: Meter) -> Samples:
+        # A player's longest silence is recorded when its room stops, and may date from any earlier stage.
+        meter.took.pop(SILENCE, None)
+        return super()._samples_of_stage(meter)
+
+    def _samples_in(self, measured: Meter, total: Meter) -> Samples:
         in_turns = [name for name in self.steps if self.total.counts[f"in a turn {STEP}{name}"]]
         return_row = LATENCY_LABELS["return"] if "return" in self.steps else "return"
-        rows = {return_row: self.measured.took.get("return", Latencies())}
+        rows = {return_row: measured.took.get("return", Latencies())}
         for name in self.steps:
             # Use the totals for steps that only run in join(), because players join before the measured period.
-            meter = self.measured if name in in_turns else self.total
+            meter = measured if name in in_turns else total
             rows[name] = meter.took.get(f"{STEP}{name}", Latencies())
         # In a turn-based game, most calls to play() send nothing. Including them would mask the slow requests.
-        rows["play"] = self.measured.took.get(ACTIVE_TURN, Latencies())
+        rows["play"] = measured.took.get(ACTIVE_TURN, Latencies())
         if not self._has_step_named_silence:
-            rows[SILENCE] = self.total.took.get(SILENCE, Latencies())
+            rows[SILENCE] = total.took.get(SILENCE, Latencies())
         aliases = {LATENCY_LABELS["return"]: return_row}
         if "join (step)" in in_turns:
             # The script's join() ends before the turns begin, so a limit on it would leave this step unchecked.
             rows.pop("join", None)
             aliases["join"] = "join (step)"
-        return Samples(self.measured.error_percent, rows, in_turns, aliases)
+        return Samples(measured.error_percent, rows, in_turns, aliases)
 
     @property
     def plotted(self) -> dict[str, str]:
@@ -170,6 +180,9 @@ class GameResult(Result):
         # Exclude the ramp-up, so that events delivered while joining can't mask a load that delivers none.
         has_ramped_up = self.plan.ramp_up and self.seconds >= self.plan.duration
         delivered = self.measured.counts["delivered"] if has_ramped_up else counts["delivered"]
+        plateaus = [each for each in self.stages if each.stage.holds_level and each.stage.rooms]
+        if plateaus and self.seconds >= self.plan.duration:
+            delivered = sum(each.meter.counts["delivered"] for each in plateaus)
         return "" if delivered else "no event reached a player"
 
     @property

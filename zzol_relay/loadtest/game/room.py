@@ -53,6 +53,7 @@ class Room:
         self._script = script
         self._turn_began: dict[int, float] = {}
         """The start time of each seat's current turn."""
+        self._load_began = math.inf
         self._planned_until = math.inf
         """When the load ends. Later turns don't count as planned; they only help the turns in progress to finish."""
         self.devices: list[Device] = []
@@ -92,12 +93,13 @@ class Room:
         before the end have finished. Raises ``ScriptError`` inside an exception group.
         """
         self._planned_until = end
+        self._load_began = end - self._plan.end_of(self.number)
         async with asyncio.TaskGroup() as tasks:
             player_tasks = [
                 tasks.create_task(run_owned(functools.partial(self._keep_playing, player, device, end)))
                 for player, device in zip(self._players, self.devices, strict=True)
             ]
-            with self._measuring_outages(load_began=end - self._plan.duration):
+            with self._measuring_outages(self._load_began):
                 await asyncio.sleep(end - time.monotonic())
                 if not may_finish.is_set():
                     self._planned_until = math.inf
@@ -146,7 +148,7 @@ class Room:
                     await _drop_out(device, schedule)
                     drop_at = self._next_drop(end)
                     continue
-                outcome = await self._turn(player, device, load_began=end - self._plan.duration)
+                outcome = await self._turn(player, device, self._load_began)
                 if due < self._planned_until:
                     count_turns(self._meter, outcome)
                 self._advance(schedule)

@@ -16,7 +16,7 @@ from zzol_relay.loadtest.game.player_group import Broken, ChannelsJoined, Compar
 from zzol_relay.loadtest.game.result import GameResult
 from zzol_relay.loadtest.game.script import Script
 from zzol_relay.loadtest.plan import LoadPlan, redact_url
-from zzol_relay.loadtest.player_group import MAX_WAIT_FACTOR
+from zzol_relay.loadtest.player_group import DEPARTURE_POLL_SECONDS, MAX_WAIT_FACTOR, RecordedInRoom, RoomStopped
 from zzol_relay.loadtest.processes import Processes
 from zzol_relay.loadtest.runner import NO_ANSWER, Load, Scenario, Watcher, check_open_files, start_players
 from zzol_relay.loadtest.sql.dead_letters import NewDeadLetters
@@ -89,6 +89,11 @@ class Game(Scenario):
         self._plan = plan
         self._outbox = outbox
         self._played: list[Played] = []
+        self._stopped_rooms: dict[int, RoomStopped] = {}
+        """The messages that haven't been answered yet, by room."""
+        self._last_row_ids: dict[int, int] = {}
+        """The outbox's last row ID when each room stopped. Ignoring later rows lets a game with timers ramp down."""
+        self._next_answer_at = 0.0
         # The last turn may use its whole timeout, and then a player may have to reconnect.
         self._overtime = (MAX_WAIT_FACTOR + 1) * plan.patience
 
@@ -106,6 +111,28 @@ class Game(Scenario):
         result.without_stream = sum(":" not in channel for channel in channels)
         result.verdict["unanswered"] = sum(count for turn, count in result.calm_turns.items() if turn.unanswered)
 
+    def on_poll(self, load: Load) -> None:
+        if not self._stopped_rooms or load.elapsed < self._next_answer_at:
+            return
+        # If a fault has taken the database down, the rooms stay connected until a later attempt succeeds.
+        with contextlib.suppress(SQLAlchemyError, RelayError):
+            for stopped in list(self._stopped_rooms.values()):
+                self._answer_if_published(load, stopped)
+        self._next_answer_at = load.elapsed + DEPARTURE_POLL_SECONDS
+
+    def _answer_if_published(self, load: Load, stopped: RoomStopped) -> None:
+        """Send a stopped room its outbox rows, unless some of them are still waiting to be published."""
+        published: Mapping[str, Sequence[PublishedRow]] = {}
+        if self._outbox:
+            if stopped.room not in self._last_row_ids:
+                self._last_row_ids[stopped.room] = self._outbox.last_id()
+            found = self._outbox.read(stopped.channels, until_id=self._last_row_ids[stopped.room])
+            if found.waiting:
+                return
+            published = found.published
+        del self._stopped_rooms[stopped.room]
+        load.send_command(RecordedInRoom(stopped.room, published))
+
     def on_message(self, load: Load, message: object) -> None:
         match message:
             case Broken() if not self._result.traceback:
@@ -114,10 +141,14 @@ class Game(Scenario):
             case ChannelsJoined() if self._outbox:
                 with contextlib.suppress(SQLAlchemyError, RelayError):
                     self._outbox.begin_load_in(message.channels)
+            case RoomStopped():
+                self._stopped_rooms[message.room] = message
             case Progress():
                 self._result.turns.update(message.turns)
             case Played():
                 self._played.append(message)
+                if len(self._played) == self._plan.processes:
+                    self._stopped_rooms.clear()
             case Hidden():
                 self._result.hidden += message.counts
 

@@ -44,13 +44,13 @@ class RecordedEvents:
 
     def __init__(self, database: Database) -> None:
         self._database = database
-        self._before_joins = self._last_id()
+        self._before_joins = self.last_id()
         self._before_load = self._before_joins
         self._at_end = self._before_joins
         self._before_load_in: dict[str, float] = {}
 
     def begin_load(self) -> None:
-        self._before_load = self._last_id()
+        self._before_load = self.last_id()
 
     def begin_load_in(self, channels: Collection[str]) -> None:
         """Mark the start of the load for channels that players joined during the ramp-up.
@@ -58,15 +58,17 @@ class RecordedEvents:
         If the query fails, none of these channels' rows count as ``during_load``.
         """
         self._before_load_in |= dict.fromkeys(channels, math.inf)
-        self._before_load_in |= dict.fromkeys(channels, self._last_id())
+        self._before_load_in |= dict.fromkeys(channels, self.last_id())
 
     def end_load(self) -> None:
-        self._at_end = self._last_id()
+        self._at_end = self.last_id()
 
-    def read(self, channels: Collection[str]) -> OutboxRows:
+    def read(self, channels: Collection[str], *, until_id: int | None = None) -> OutboxRows:
+        """Read the rows up to ``until_id``, which defaults to the last row at the end of the load."""
+        until_id = self._at_end if until_id is None else until_id
         c = self._database.tables.outbox.c
         query = select(c.id, c.channel, c.event_id, c.event_type, c.sequence, c.status).where(
-            c.id > self._before_joins, c.id <= self._at_end, c.sequence.is_not(None)
+            c.id > self._before_joins, c.id <= until_id, c.sequence.is_not(None)
         )
         found = OutboxRows()
         for some in batched(sorted(channels), _MAX_CHANNELS_PER_QUERY):
@@ -81,6 +83,6 @@ class RecordedEvents:
                 found.dead += status == Status.DEAD_LETTER
         return found
 
-    def _last_id(self) -> int:
+    def last_id(self) -> int:
         rows = self._database.read("loadtest", select(func.max(self._database.tables.outbox.c.id)))
         return int(rows[0][0] or 0)

@@ -15,7 +15,14 @@ from zzol_relay.base.batches import batched
 from zzol_relay.loadtest.errors import EntryError
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.plan import LoadPlan, redact_url
-from zzol_relay.loadtest.player_group import MAX_WAIT_FACTOR, Entered, PlayerGroup, Verdict, run_process
+from zzol_relay.loadtest.player_group import (
+    DEPARTURE_POLL_SECONDS,
+    MAX_WAIT_FACTOR,
+    Entered,
+    PlayerGroup,
+    Verdict,
+    run_process,
+)
 from zzol_relay.loadtest.tally import AllowedGap, Received, Sent, is_complete, verify
 from zzol_relay.loadtest.taps.player import Player, api_of
 
@@ -47,12 +54,14 @@ class _TapGroup(PlayerGroup[LoadOver]):
         self._api = api_of(plan)
         self._planned_rooms = {
             room: [Player(plan, room, seat, self._meter, self._api) for seat in range(plan.players)]
-            for room in range(number, plan.rooms, plan.processes)
+            for room in range(number, plan.total_rooms, plan.processes)
         }
         self._rooms = {room: players for room, players in self._planned_rooms.items() if room < plan.initial_rooms}
         """The rooms to verify. The ramp-up adds each room that has joined."""
         self._players = [player for room in self._rooms.values() for player in room]
         self._playing: list[asyncio.Task[None]] = []
+        self._departed: set[Player] = set()
+        """The players of stopped rooms who have disconnected. They are verified as if they were still subscribed."""
 
     async def _enter(self) -> bool:
         for some in batched(self._players, _JOIN_CONCURRENCY):
@@ -67,14 +76,37 @@ class _TapGroup(PlayerGroup[LoadOver]):
         return True
 
     def _begin(self, tasks: asyncio.TaskGroup, end: float) -> list[asyncio.Task[None]]:
-        self._playing = [tasks.create_task(self._play(room, end)) for room in self._planned_rooms]
+        self._playing = [tasks.create_task(self._play(tasks, room, end)) for room in self._planned_rooms]
         return self._playing
 
-    async def _play(self, room: int, end: float) -> None:
-        if await self._join_in_ramp_up(room, end, lambda: self._join(room)):
-            async with asyncio.TaskGroup() as tasks:
-                for player in self._rooms[room]:
-                    tasks.create_task(player.play(end))
+    async def _play(self, background: asyncio.TaskGroup, room: int, end: float) -> None:
+        if not await self._join_in_ramp_up(room, end, lambda: self._join(room)):
+            return
+        room_end = end - self._plan.duration + self._plan.end_of(room)
+        async with asyncio.TaskGroup() as tasks:
+            for player in self._rooms[room]:
+                tasks.create_task(player.play(room_end))
+        if self._plan.stops_early(room):
+            # Players who don't tap return at once.
+            await asyncio.sleep(room_end - time.monotonic())
+            self._departures.append(background.create_task(self._depart(room)))
+
+    async def _depart(self, room: int) -> None:
+        """Disconnect the room's players once they have received everything that was sent to it."""
+        players = self._rooms[room]
+        recorded = await self._recorded_in(room, ())
+        senders = [*(player.sent for player in players[: self._plan.publishers]), recorded]
+
+        def has_all(player: Player) -> bool:
+            return player.inside.is_set() and all(map(is_complete, senders, player.received))
+
+        while True:
+            # Sleep even before the first check, because the last transaction has only just ended.
+            await asyncio.sleep(DEPARTURE_POLL_SECONDS)
+            if all(map(has_all, players)):
+                break
+        self._departed.update(players)
+        await asyncio.gather(*(player.leave() for player in players))
 
     async def _join(self, room: int) -> None:
         players = self._planned_rooms[room]
@@ -87,7 +119,8 @@ class _TapGroup(PlayerGroup[LoadOver]):
 
     async def _verify(self, command: LoadOver) -> Verdict:
         await asyncio.wait(self._playing)
-        await asyncio.gather(*(player.reconnect() for player in self._players))
+        await self._cancel_departures()
+        await asyncio.gather(*(player.reconnect() for player in self._players if player not in self._departed))
         for player, (since, until) in itertools.product(self._players, command.in_doubt):
             # Allow missing taps on a durable stream, whose players aren't told about Redis data loss.
             for received in player.received[:-1] if player.durable else ():
@@ -107,6 +140,9 @@ class _TapGroup(PlayerGroup[LoadOver]):
     def _inside(self) -> int:
         return sum(player.inside.is_set() for player in self._players)
 
+    def _is_present(self, player: Player) -> bool:
+        return player.inside.is_set() or player in self._departed
+
     def _pairs(self, command: LoadOver) -> Iterator[tuple[int, Player, Sent, Received]]:
         for number, room in self._rooms.items():
             senders = [*(player.sent for player in room[: self._plan.publishers]), command.recorded.get(number, Sent())]
@@ -116,7 +152,7 @@ class _TapGroup(PlayerGroup[LoadOver]):
 
     def _has_all(self, command: LoadOver) -> bool:
         return all(
-            player.is_rejected or (player.inside.is_set() and is_complete(sent, received))
+            player.is_rejected or (self._is_present(player) and is_complete(sent, received))
             for _, player, sent, received in self._pairs(command)
         )
 
@@ -150,10 +186,10 @@ class _TapGroup(PlayerGroup[LoadOver]):
         return now >= progress_at + patience
 
     def _verdict(self, command: LoadOver) -> Verdict:
-        counts = Counter(stranded=sum(not player.inside.is_set() for player in self._players))
+        counts = Counter(stranded=sum(not self._is_present(player) for player in self._players))
         examples: list[str] = []
         for room, player, sent, received in self._pairs(command):
-            found = verify(sent, received, present=player.inside.is_set())
+            found = verify(sent, received, present=self._is_present(player))
             counts.update(found)
             flaws = [f"{found[each]} {each}" for each in ("lost", "duplicated", "inverted", "invented") if found[each]]
             if flaws and len(examples) < 3:

@@ -48,10 +48,12 @@ class RoomWriter:
     """
 
     def __init__(self, plan: LoadPlan, settings: Settings) -> None:
-        self.sent: Mapping[int, Sent] = {room: Sent() for room in range(plan.rooms)}
+        self.sent: Mapping[int, Sent] = {room: Sent() for room in range(plan.total_rooms)}
         self.plan = plan
         self.joined_rooms = set(range(plan.initial_rooms))
         """Only these rooms get events, because players aren't expected to receive events from before they joined."""
+        self._busy_rooms: set[int] = set()
+        """The rooms with a transaction in progress."""
         self._settings = msgspec.structs.replace(settings, mode="polling", database_pool=_THREADS)
         self._database = Database(settings.database_url, self._settings)
         self._call = RecordCall(self._database)
@@ -96,6 +98,12 @@ class RoomWriter:
         """Stop starting new transactions."""
         self._stopping.set()
 
+    def stop_in(self, room: int) -> bool:
+        """Stop starting transactions in this room. Return whether its last transaction has ended."""
+        with self._lock:
+            self.joined_rooms.discard(room)
+            return room not in self._busy_rooms
+
     def take(self) -> Meter:
         with self._lock:
             return self._meter.take()
@@ -138,15 +146,27 @@ class RoomWriter:
         return Relay(self._settings.database_url, [stream], settings=self._settings, worker=False)
 
     def _run(self, first: int, step: int, began: float) -> None:
-        plan, interval = self.plan, step / self.plan.transactions
+        plan = self.plan
+        # Rooms that aren't playing skip their slots, so the planned rate is reached at the peak.
+        peak_share = plan.rooms / plan.total_rooms
+        interval = peak_share * step / plan.transactions
         due, end = began + first / plan.transactions, began + plan.duration
-        for room in itertools.cycle(range(first, plan.rooms, step)):
+        for room in itertools.cycle(range(first, plan.total_rooms, step)):
             if due >= end or self._stopping.wait(max(0.0, due - time.monotonic())):
                 return
-            if room in self.joined_rooms:
+            if self._mark_busy(room):
                 self._transact(room, commit=not self._is_rollback_due())
+                self._busy_rooms.discard(room)
             # After a delay, shift the schedule instead of catching up in a burst.
             due = max(due + interval, time.monotonic() - interval)
+
+    def _mark_busy(self, room: int) -> bool:
+        """Mark the room as busy if it still gets events, and return whether it does."""
+        with self._lock:
+            if room not in self.joined_rooms:
+                return False
+            self._busy_rooms.add(room)
+            return True
 
     def _is_rollback_due(self) -> bool:
         """Count a transaction across all threads, and return whether it should roll back."""

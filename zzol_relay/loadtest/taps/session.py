@@ -8,9 +8,10 @@ import time
 
 from zzol_relay.loadtest.deployment import private_deployment
 from zzol_relay.loadtest.plan import LoadPlan, redact_url
-from zzol_relay.loadtest.player_group import MAX_WAIT_FACTOR, RoomJoined
+from zzol_relay.loadtest.player_group import MAX_WAIT_FACTOR, RecordedInRoom, RoomJoined, RoomStopped
 from zzol_relay.loadtest.result import Result
 from zzol_relay.loadtest.runner import Load, Scenario, Watcher, check_open_files, start_players
+from zzol_relay.loadtest.tally import Sent
 from zzol_relay.loadtest.taps.first_try import first_try
 from zzol_relay.loadtest.taps.player_group import LoadOver, run_group
 from zzol_relay.loadtest.taps.room_writer import RoomWriter
@@ -52,6 +53,8 @@ class Taps(Scenario):
         self._result = result
         self._plan = result.plan
         self._writer = writer
+        self._stopped_rooms: set[int] = set()
+        """The rooms whose ``RoomStopped`` hasn't been answered yet."""
 
     def play(self, load: Load) -> None:
         writer = self._writer
@@ -71,10 +74,18 @@ class Taps(Scenario):
     def on_poll(self, load: Load) -> None:
         if self._writer:
             self._result.add(int(time.monotonic() - load.began), self._writer.take())
+        for room in list(self._stopped_rooms):
+            if self._writer and not self._writer.stop_in(room):
+                continue
+            self._stopped_rooms.remove(room)
+            recorded = self._writer.sent[room] if self._writer else Sent()
+            load.send_command(RecordedInRoom(room, recorded))
 
     def on_message(self, load: Load, message: object) -> None:
         if self._writer and isinstance(message, RoomJoined):
             self._writer.joined_rooms.add(message.room)
+        if isinstance(message, RoomStopped):
+            self._stopped_rooms.add(message.room)
 
     def on_stop(self) -> None:
         if self._writer:

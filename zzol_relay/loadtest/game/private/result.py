@@ -87,7 +87,7 @@ class PrivateGameResult(GameResult):
         Every turn that started before ``complete_until`` has finished. Later turns are left out of the failure rate,
         because their successes are reported sooner than their timeouts.
         """
-        if self._rooms_with_success(since=self.calm_from) < self.plan.rooms:
+        if self._rooms_with_success(since=self.calm_from) < len(self._final_rooms):
             return False
         # Subtract a second because turn times are rounded down.
         turns = self._turns_between(self.calm_from, complete_until - 1)
@@ -96,8 +96,13 @@ class PrivateGameResult(GameResult):
             return False
         return not mostly_broken(_moves_among(turns))
 
+    @property
+    def _final_rooms(self) -> list[int]:
+        """The rooms that play until the end of the load. A room that stops earlier may never get to show a recovery."""
+        return [room for room in range(self.plan.total_rooms) if not self.plan.stops_early(room)]
+
     def _rooms_with_success(self, since: float) -> int:
-        return sum(second >= since for second in self.last_successes.values())
+        return sum(self.last_successes.get(room, -math.inf) >= since for room in self._final_rooms)
 
     def _turns_between(self, first: float, last: float = math.inf) -> Counter[Turn]:
         return Counter({turn: count for turn, count in self.turns.items() if first <= turn.began <= last})
@@ -115,7 +120,8 @@ class PrivateGameResult(GameResult):
         rooms = self._broken_rooms()
         if not rooms:
             return ""
-        where = f" in {len(rooms):,} of {self.plan.rooms:,} rooms" if len(rooms) < self.plan.rooms else ""
+        total = self.plan.total_rooms
+        where = f" in {len(rooms):,} of {total:,} rooms" if len(rooms) < total else ""
         broken = sum(rooms.values())
         return f"no turn succeeded{where}, and {broken:,} ended in an internal error, a timeout or a lost connection"
 
@@ -142,8 +148,9 @@ class PrivateGameResult(GameResult):
         if not self._rooms_with_success(since=self._faults_over):
             return "No turn succeeded after the last fault."
         rooms = self._rooms_with_success(since=self.calm_from)
-        if 0 < rooms < self.plan.rooms:
-            return f"Recovery from the last fault was confirmed in only {rooms:,} of {self.plan.rooms:,} rooms."
+        total = len(self._final_rooms)
+        if 0 < rooms < total:
+            return f"Recovery from the last fault was confirmed in only {rooms:,} of {total:,} rooms."
         return "Recovery from the last fault couldn't be confirmed."
 
     @property
@@ -191,12 +198,14 @@ class PrivateGameResult(GameResult):
         # Allow one turn interval so that every player gets a turn, plus a second because turn times are rounded down.
         had_time = self.calm_from + 1 / self.plan.rate + 1 < self.seconds
         if not had_time:
-            return "The run ended too soon after the fault. Raise --seconds."
-        rooms = self.plan.rooms - self._rooms_with_success(since=self.calm_from)
+            advice = "Lengthen the last --stage" if self.plan.stages else "Raise --seconds"
+            return f"The run ended too soon after the fault. {advice}."
+        total = len(self._final_rooms)
+        rooms = total - self._rooms_with_success(since=self.calm_from)
         if not rooms:
             return "Most turns after the fault ended in an internal error, a timeout or a lost connection."
         return (
-            f"In {rooms:,} of {quantity(self.plan.rooms, 'room')}, no turn succeeded in the last"
+            f"In {rooms:,} of {quantity(total, 'room')}, no turn succeeded in the last"
             f" {self.seconds - self.calm_from:.0f} s. Unless the matches were over, the game may be stuck."
             " To detect that, have check() look for unfinished rounds."
         )

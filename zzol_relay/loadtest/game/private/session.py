@@ -99,6 +99,7 @@ class _GameWithFaults(Game):
             result.verdict["dead_letters"] = result.leftovers.dead_letters
 
     def on_poll(self, load: Load) -> None:
+        super().on_poll(load)
         is_overtime = load.elapsed > self._plan.duration + _POLL_INTERVAL_SECONDS
         if self._is_playing_on and is_overtime and not load.is_stopped:
             self._result.seconds = load.elapsed
