@@ -29,7 +29,10 @@ def verdict(players, outbox="", *, durable=False, snapshot=False, before_load=Fa
         log.memberships.append(membership)
         for sign in word.rstrip("?."):
             if sign in RETURNS:
-                membership.segments.append(Segment(RETURNS[sign], offset=3))
+                subscribed_at = 3 if sign == "|" else 0
+                membership.segments.append(
+                    Segment(RETURNS[sign], offset=3, requested_at=3, subscribed_at=subscribed_at)
+                )
                 continue
             event = log.event(sign, "t", place(sign) if sign.isupper() else None)
             event.offset = 0 if durable and sign.islower() else place(sign)

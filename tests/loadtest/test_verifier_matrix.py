@@ -9,7 +9,9 @@ from centrifuge import StreamPosition
 
 from tests.loadtest.measurements import plan_with
 from zzol_relay.hub.rooms.positions import offset_of
+from zzol_relay.hub.rooms.publication import latest_only
 from zzol_relay.loadtest.game.channel import Channel
+from zzol_relay.loadtest.game.log import ChannelLog, LoggedEvent, Membership, Segment
 from zzol_relay.loadtest.game.result import GameResult
 from zzol_relay.loadtest.game.shared import Shared
 from zzol_relay.loadtest.game.verifier import Findings, Verifier
@@ -114,3 +116,58 @@ def test_a_first_event_with_a_type_of_its_own_is_listed_too():
     result = judged([EVENTS[1:]] * 3, room="later", stream="plain", kind="recorded", hidden=[1])
     assert result.exact
     assert "1 recorded event that reached no player" in result.not_judged[0]
+
+
+LABELS = list(itertools.product(("ann", "bob", None), repeat=4))
+"""The ``latest`` labels of events 2 to 5, which a player has to catch up on. Events 6 and 7 reach it live."""
+
+
+def kept_by_the_hub(labels):
+    missed = [Mock(latest=label, number=number) for number, label in enumerate(labels, 2)]
+    return [each.number for each in latest_only(missed)]
+
+
+def judged_after_catching_up(received, *, began="recovered", durable=False, recorded=()):
+    """Return the result of a run in which event N is published at second N, and bob subscribes at second 5.5."""
+    log = ChannelLog(durable)
+    for number in range(1, 8):
+        offset = 0 if durable else offset_of(f"{1_800_000_000 + number}000-0")
+        sequence = number if number in recorded else None
+        log.events[str(number)] = LoggedEvent(str(number), "moved", sequence, offset, known_since=number)
+    events = [log.events[str(number)] for number in received]
+    segments = [Segment(began, events=events, requested_at=5.4, subscribed_at=5.5)]
+    if began == "recovered":
+        segments.insert(0, Segment("entered", events=[log.events["1"]]))
+    log.memberships.append(Membership("ann", True, [Segment("entered", events=list(log.events.values()))], "inside"))
+    log.memberships.append(Membership("bob", True, segments, "inside"))
+    findings = Findings()
+    Verifier("room:A", log, [], {"moved"}).add_to(findings)
+    result = GameResult(plan_with(), "here", outbox_unknown="", durable=durable, verdict=findings.counts)
+    result.total.counts.update(Counter(sent=7, acknowledged=7, delivered=14))
+    return result
+
+
+@pytest.mark.parametrize(("began", "durable"), [("recovered", False), ("entered", False), ("entered", True)])
+def test_events_that_latest_labels_replace_are_listed_and_not_lost(began, durable):
+    for labels in LABELS:
+        kept = kept_by_the_hub(labels)
+        earlier = [1] if began == "entered" else []
+        result = judged_after_catching_up([*earlier, *kept, 6, 7], began=began, durable=durable)
+        is_listed = any("'latest'" in line for line in result.not_judged)
+        assert (result.exact, is_listed) == (True, len(kept) < len(labels)), labels
+
+
+@pytest.mark.parametrize("fault", ["newest lost", "all lost", "live lost", "recorded lost", "duplicate", "swap"])
+def test_latest_labels_excuse_no_provable_fault(fault):
+    for labels in LABELS:
+        kept = kept_by_the_hub(labels)
+        received = {
+            "newest lost": [*kept[:-1], 6, 7],
+            "all lost": [6, 7],
+            "live lost": [*kept, 7],
+            "recorded lost": [*(number for number in kept if number != 3), 6, 7],
+            "duplicate": [kept[0], *kept, 6, 7],
+            "swap": [*kept[:-1], 6, 5, 7],
+        }[fault]
+        result = judged_after_catching_up(received, recorded=[3] if fault == "recorded lost" else [])
+        assert not result.exact, labels

@@ -35,6 +35,8 @@ _OUTSIDE = -1
 """The segment index that stands for the time before a player first subscribed."""
 _FLAWS = {"lost": "missed an event", "duplicated": "received a duplicate", "inverted": "received an event out of order"}
 _MAX_EXAMPLES = 3
+_PUBLISH_TIME_MARGIN_SECONDS = 0.25
+"""Allows for the delivery latency that an estimated publish time includes."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -203,16 +205,15 @@ class Verifier:
         is_in_doubt = any(since <= gap.event.known_since < until for since, until in self._in_doubt)
         if is_in_doubt and self._log.durable and gap.event in self._direct:
             return "live_only"
-        if not returns and self._may_be_replaced_in_subscribe(gap.event, membership.segments[first]):
-            return "replaced_in_subscribe"
-        if not returns or gap.event in self._recorded:
+        if gap.event in self._recorded:
             return "lost"
-        if self._log.durable:
+        if self._log.durable and returns:
             return "live_only"
-        # During recovery, a direct event published with "latest" replaces an older one. Clients can't see that option,
-        # so assume that any newer direct event may have replaced this one.
-        newer = (event for segment in returns for event in segment.events if event.offset >= gap.event.offset)
-        return "replaced" if any(event not in self._recorded for event in newer) else "lost"
+        if self._may_be_replaced_in_subscribe(gap.event, membership.segments[first]):
+            return "replaced_in_subscribe"
+        # With several labels, a replaced event can lie inside one recovery, so include the first segment.
+        segments = membership.segments[first : gap.last + 1]
+        return "replaced" if any(self._may_be_replaced_in_recovery(gap.event, each) for each in segments) else "lost"
 
     def _predates(self, event: LoggedEvent, membership: Membership) -> bool:
         """Return whether the event is known to be older than the load or than the player's first subscription."""
@@ -227,16 +228,32 @@ class Verifier:
 
     def _may_be_replaced_in_subscribe(self, event: LoggedEvent, segment: Segment) -> bool:
         """Return whether the hub could have skipped the event because of ``latest``, which clients can't see."""
-        if self._log.durable or event in self._recorded:
-            return False
         published_at = self._latest_publish_time(event)
         # Only events published during the subscribe qualify. A recovered segment also covers the time the player was
         # away, which must be excluded. Other segments start at the subscribe's own position.
         was_away = segment.began == "recovered" and published_at < segment.requested_at
         if was_away or published_at > segment.subscribed_at:
             return False
-        newer = (each for each in segment.events if each.offset > event.offset)
-        return any(each.type == event.type and each not in self._recorded for each in newer)
+        return any(each.type == event.type for each in self._newer_direct_events(event, segment))
+
+    def _may_be_replaced_in_recovery(self, event: LoggedEvent, segment: Segment) -> bool:
+        """Return whether the segment began with a recovery that included a newer direct event.
+
+        Clients can't see ``latest`` labels, so any such event may have replaced this one. An event that was published
+        after the recovery can't have.
+        """
+        if self._log.durable or segment.began != "recovered":
+            return False
+        recovered_by = segment.subscribed_at + _PUBLISH_TIME_MARGIN_SECONDS
+        newer = self._newer_direct_events(event, segment)
+        return any(self._latest_publish_time(each) <= recovered_by for each in newer)
+
+    def _newer_direct_events(self, event: LoggedEvent, segment: Segment) -> Iterator[LoggedEvent]:
+        direct = (each for each in segment.events if each not in self._recorded)
+        # Direct events on a durable stream have no offsets.
+        if self._log.durable:
+            return (each for each in direct if each.known_since > event.known_since)
+        return (each for each in direct if each.offset > event.offset)
 
     def _latest_publish_time(self, event: LoggedEvent) -> float:
         """Return an upper bound on when the event was published, in ``time.monotonic()`` time.
