@@ -35,23 +35,34 @@ class Meter:
     counts: Counter[str] = dataclasses.field(default_factory=Counter)
     took: defaultdict[str, Latencies] = dataclasses.field(default_factory=lambda: defaultdict(Latencies))
     errors: Counter[str] = dataclasses.field(default_factory=Counter)
+    """Counts of each error message, including refusals."""
+    refusals: Counter[str] = dataclasses.field(default_factory=Counter)
+    """The part of ``errors`` that the game refused under its rules."""
 
-    def record_error(self, text: str, count: int = 1) -> None:
+    def record_error(self, text: str, count: int = 1, *, is_refusal: bool = False) -> None:
         # The text may come from the server. Control characters must not reach the terminal.
         text = "".join(char if char.isprintable() else " " for char in text[:200])
-        self.errors[text if text in self.errors or len(self.errors) < _MAX_ERROR_TEXTS else "other errors"] += count
+        if text not in self.errors and len(self.errors) >= _MAX_ERROR_TEXTS:
+            text = "other errors"
+        self.errors[text] += count
+        if is_refusal:
+            self.refusals[text] += count
 
     def add(self, other: Meter) -> None:
         self.counts.update(other.counts)
         for metric, latencies in other.took.items():
             self.took[metric].update(latencies)
         for text, count in other.errors.items():
-            self.record_error(text, count)
+            refused = other.refusals[text]
+            if refused:
+                self.record_error(text, refused, is_refusal=True)
+            self.record_error(text, count - refused)
 
     def take(self) -> Meter:
         """Return the measurements so far, and reset the meter."""
-        taken, new = Meter(self.counts, self.took, self.errors), Meter()
+        taken, new = Meter(self.counts, self.took, self.errors, self.refusals), Meter()
         self.counts, self.took, self.errors = new.counts, new.took, new.errors
+        self.refusals = new.refusals
         return taken
 
     @property

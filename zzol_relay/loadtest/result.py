@@ -77,11 +77,15 @@ _QUANTILES = {"p50": 0.5, "p95": 0.95, "p99": 0.99, "max": 1.0}
 
 
 class Row(NamedTuple):
-    """A row in the latency table. ``failed`` is only set in runs with a test script."""
+    """A row in the latency table.
+
+    ``failed`` is only set in runs with a test script. It includes ``refused``, which the tables show separately.
+    """
 
     label: str
     figures: dict[str, Any]
     failed: int | None = None
+    refused: int = 0
 
 
 class Disturbance(NamedTuple):
@@ -550,7 +554,7 @@ class Result:
                 for code, reason in _REFUSALS.items()
                 if any(error.startswith(f"publish: {code}") for error in self.total.errors)
             ]
-            why = f"because {', or '.join(reasons)}" if reasons else "(see the errors)"
+            why = f"because {', or '.join(reasons)}" if reasons else "(see the errors and refusals)"
             remarks.append(
                 f"The server refused {counts['refused']:,} of {quantity(counts['sent'], 'tap')} {why}."
                 " Refused taps don't count as lost, because their senders received an error."
@@ -644,9 +648,20 @@ class Result:
             )
         return [*lines, *self._summary_of_deliveries()]
 
+    @property
+    def errors_and_refusals(self) -> list[tuple[str, str]]:
+        """The most frequent messages of each kind, as (label, text) pairs."""
+        kinds = {"errors": self.total.errors - self.total.refusals, "refusals": self.total.refusals}
+        return [(kind, f"{count:,} × {text}") for kind, texts in kinds.items() for text, count in texts.most_common(10)]
+
     def _summary_of_inputs(self) -> str:
         counts = self.total.counts
-        return counted((counts["sent"], "sent"), *((counts[name], label) for name, label in INPUT_OUTCOMES.items()))
+        internal = counts["internal errors"]
+        parts = [(counts["sent"], "sent"), (counts["acknowledged"], "accepted")]
+        parts.append((counts["refused"] - internal, "refused"))
+        if internal:
+            parts.append((internal, "with an internal error"))
+        return counted(*parts, (counts["uncertain"], INPUT_OUTCOMES["uncertain"]))
 
     def _deliveries_per_second(self) -> float:
         return self.total.counts["delivered"] / self.seconds

@@ -70,14 +70,18 @@ def print_result(result: Result, *, stderr: bool) -> None:
     rows = result.rows
     width = max([26, *(len(row.label) + 1 for row in rows)])
     failed = f"{'failed':>8}" if any(row.failed is not None for row in rows) else ""
+    refused = f"{'refused':>9}" if any(row.refused for row in rows) else ""
     console.print(
-        f"\n{'latency, ms':<{width}}{'samples':>10}{'p50':>9}{'p95':>9}{'p99':>9}{'max':>9}{failed}", style="bold"
+        f"\n{'latency, ms':<{width}}{'samples':>10}{'p50':>9}{'p95':>9}{'p99':>9}{'max':>9}{failed}{refused}",
+        style="bold",
     )
     for row in rows:
         count, *values = row.figures.values()
         cells = [f"{'-':>9}" if value is None else f"{value:>9,.1f}" for value in values]
         if row.failed is not None:
-            cells.append(f"{row.failed:>8,}")
+            cells.append(f"{row.failed - row.refused:>8,}")
+        if refused:
+            cells.append(f"{row.refused:>9,}")
         console.print(f"{row.label:<{width}}{count:>10,}{''.join(cells)}")
     for label, meaning in result.row_meanings.items():
         console.print(f"  ({label}: {meaning})", style="dim")
@@ -87,8 +91,7 @@ def print_result(result: Result, *, stderr: bool) -> None:
         noticed = f", players affected for {fault.disturbed_seconds} s" if fault.disturbed_seconds else ""
         console.print(f"{fault.kind} from {fault.at:.1f} s to {fault.over:.1f} s{noticed}", style="bold")
         console.print("".join(f"  {line}\n" for line in fault.meanwhile))
-    errors = [("errors", f"{count:,} × {text}") for text, count in result.total.errors.most_common(10)]
-    for name, text in (*result.summary, *errors, ("machine", machine_line())):
+    for name, text in (*result.summary, *result.errors_and_refusals, ("machine", machine_line())):
         console.print(f"{name:<14}{text}")
     for each in result.evaluations:
         line = f"{'threshold':<14}{each.threshold}: {'met' if each.passed else 'missed'}, {each.measured}"

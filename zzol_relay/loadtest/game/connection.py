@@ -308,7 +308,7 @@ class Connection:
     # SDK callbacks
 
     def record_failure(self, failure: PlayerError, is_terminal: bool) -> None:
-        self._shared.meter.record_error(str(failure))
+        self._shared.meter.record_error(str(failure), is_refusal=failure.refused and not failure.is_overload)
         self._shared.meter.counts["errors"] += failure.is_overload or failure.code == HTTPStatus.SERVICE_UNAVAILABLE
         self._failure = failure
         self._failed_at = time.monotonic()
@@ -362,7 +362,9 @@ class Connection:
         is_server_side = code == ErrorCode.ALREADY_SUBSCRIBED
         if is_server_side or channel.membership.state == "left":
             return
-        channel.refusal = PlayerError(f"unsubscribed: {code} {reason}", code)
+        # A subscription that never began was refused. Any other was ended by the server.
+        was_refused = not channel.membership.segments
+        channel.refusal = PlayerError(f"unsubscribed: {code} {reason}", code, refused=was_refused)
         self.record_failure(channel.refusal, is_terminal=False)
         if channel is self._main_channel:
             self.is_rejected = True

@@ -16,7 +16,7 @@ from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.loadtest.game.browser import Browser, HandshakeHeaders
 from zzol_relay.loadtest.game.connection import Connection
 from zzol_relay.loadtest.game.outages import Outages
-from zzol_relay.loadtest.game.shared import ServerError, Shared, is_error
+from zzol_relay.loadtest.game.shared import ServerError, Shared, is_error, is_refusal
 
 STEP = "step "
 """Prefix of the ``Meter`` keys for steps."""
@@ -94,6 +94,7 @@ def timed_step(shared: Shared, device: Device, row: str) -> Iterator[None]:
     except Exception as error:
         for failed in (key, *_pop_timed_out_steps(device, error)):
             shared.meter.counts[f"failed {failed}"] += 1
+        shared.meter.counts[f"refused {key}"] += is_refusal(error)
         raise
     finally:
         device.steps_without_input.discard(marker)

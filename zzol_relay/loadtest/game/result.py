@@ -74,7 +74,10 @@ class GameResult(Result):
         """The steps, in the order in which they first began."""
         counts = self.total.counts
         keys = {key.removeprefix(STEP): key for key in counts if key.startswith(STEP)}
-        return {name: Row(name, self.figures(key), counts[f"failed {key}"]) for name, key in keys.items()}
+        return {
+            name: Row(name, self.figures(key), counts[f"failed {key}"], counts[f"refused {key}"])
+            for name, key in keys.items()
+        }
 
     @property
     def rows(self) -> list[Row]:
@@ -296,10 +299,11 @@ class GameResult(Result):
                 " that its move should cause."
             )
         inputs = quantity(counts["sent"], "input")
-        if counts["refused"]:
-            internal = counts["internal errors"]
-            including = f", including {internal:,} with an internal error" if internal else ""
-            remarks.append(f"The game refused {counts['refused']:,} of {inputs}{including}.")
+        internal = counts["internal errors"]
+        if refused := counts["refused"] - internal:
+            remarks.append(f"The game refused {refused:,} of {inputs}.")
+        if internal:
+            remarks.append(f"The game answered {internal:,} of {inputs} with an internal error.")
         if counts["uncertain"]:
             remarks.append(f"{counts['uncertain']:,} of {inputs} got no clear response, and may have taken effect.")
         return remarks

@@ -28,7 +28,15 @@ from zzol_relay.loadtest.game.outages import LONG_DISCONNECTION, LONG_DISCONNECT
 from zzol_relay.loadtest.game.player import Device, Player, timed_step
 from zzol_relay.loadtest.game.schedule import Schedule
 from zzol_relay.loadtest.game.script import Script
-from zzol_relay.loadtest.game.shared import SentAwayError, ServerError, Shared, Turn, UnansweredError, is_error
+from zzol_relay.loadtest.game.shared import (
+    SentAwayError,
+    ServerError,
+    Shared,
+    Turn,
+    UnansweredError,
+    is_error,
+    is_refusal,
+)
 from zzol_relay.loadtest.plan import LoadPlan
 from zzol_relay.loadtest.player_group import MAX_WAIT_FACTOR
 from zzol_relay.loadtest.sdk import ERRORS_IF_UNCAUGHT
@@ -189,7 +197,8 @@ class Room:
             cause = _cause_among(uncaught)
             if not isinstance(cause, RefusedError | ConnectionError | TimeoutError):
                 raise ScriptError(self._script.traceback(error)) from None
-            self._meter.record_error(f"{self._script.location(cause)}: {str(cause) or type(cause).__name__}")
+            text = f"{self._script.location(cause)}: {str(cause) or type(cause).__name__}"
+            self._meter.record_error(text, is_refusal=is_refusal(cause))
         finally:
             del self._turn_began[player.seat]
         new_errors = self._count_errors(device, cause, uncaught)

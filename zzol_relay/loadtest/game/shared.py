@@ -10,7 +10,7 @@ from typing import NamedTuple
 from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.loadtest.game.log import ChannelLog
 from zzol_relay.loadtest.meter import Meter
-from zzol_relay.loadtest.sdk import is_overload
+from zzol_relay.loadtest.sdk import ERRORS_IF_UNCAUGHT, is_overload
 
 
 class UnansweredError(TimeoutError):
@@ -38,6 +38,13 @@ def is_error(error: BaseException) -> bool:
     if isinstance(error, RefusedError):
         return isinstance(error, ServerError) or is_overload(error.code, temporary=error.temporary)
     return isinstance(error, ConnectionError | TimeoutError)
+
+
+def is_refusal(error: BaseException) -> bool:
+    """Return whether an uncaught exception is only a refusal under the game's rules."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(is_refusal(inner) for inner in error.exceptions)
+    return isinstance(error, RefusedError) and not is_error(error) and error.code not in ERRORS_IF_UNCAUGHT
 
 
 class Turn(NamedTuple):

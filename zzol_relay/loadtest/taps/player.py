@@ -112,8 +112,8 @@ class Player(ChannelClient):
         except PlayerError as failure:
             # Don't count an error if the player interrupted its own tap by disconnecting.
             if not self._has_left:
-                self._meter.record_error(str(failure))
                 is_error = not failure.refused or failure.is_overload or failure.code in (0, *ERRORS_IF_UNCAUGHT)
+                self._meter.record_error(str(failure), is_refusal=not is_error)
                 self._meter.counts["errors"] += is_error
                 count_turns(self._meter, "errors" if is_error else "refused")
             self._meter.counts["refused" if failure.refused else "uncertain"] += 1
