@@ -143,6 +143,12 @@ class Verifier:
         if self._sequences and not self._knows_outbox:
             findings.counts["skipped"] += self._sequences[-1] - self._sequences[0] + 1 - len(self._sequences)
 
+    def is_waiting(self, membership: Membership) -> bool:
+        """Return whether this player lacks an event that it should receive."""
+        direct = [event for event in self._log.events.values() if event in self._direct]
+        missed = self._missed(membership, [direct])
+        return any(kind in ("lost", "unreached") and event not in self._hidden for kind, event in missed)
+
     def _record(self, findings: Findings, kind: str, membership: Membership, event: LoggedEvent) -> None:
         findings.counts[kind] += 1
         findings.counts["expected"] += kind not in ("duplicated", "inverted")
@@ -186,6 +192,12 @@ class Verifier:
         """Classify a missing event. Return None if the player wasn't meant to receive it."""
         if not membership.segments and membership.state == "left":
             return None
+        due = membership.due_at_departure
+        if due is not None and gap.last == len(membership.segments):
+            if gap.event.id not in due:
+                return None
+            # The test itself disconnected the player, so judge the gap as if the player had stayed.
+            gap = gap._replace(last=gap.last - 1)
         first = gap.first
         for number, segment in enumerate(membership.segments):
             if first < number <= gap.last and self._began_before(segment, gap.event):
