@@ -11,6 +11,7 @@ from tests.loadtest.measurements import plan_with
 from zzol_relay.hub.rooms.positions import offset_of
 from zzol_relay.hub.rooms.publication import latest_only
 from zzol_relay.loadtest.game.channel import Channel
+from zzol_relay.loadtest.game.departure import Departure
 from zzol_relay.loadtest.game.log import ChannelLog, LoggedEvent, Membership, Segment
 from zzol_relay.loadtest.game.result import GameResult
 from zzol_relay.loadtest.game.shared import Shared
@@ -21,6 +22,7 @@ pytestmark = pytest.mark.load
 
 EVENTS = (1, 2, 3, 4, 5)
 PLACES = {"first": 0, "middle": 2, "last": 4}
+STAGED_ROOMS = ["starts late", "first, stops early", "starts late, stops early"]
 
 
 def planted(fault, place):
@@ -40,6 +42,7 @@ def judged(deliveries, *, room, stream, kind, snapshot=None, entered_after=(0, 0
     """Return the result of a run in which each of three players receives its list of ``deliveries``.
 
     The players enter the first room before the load. They enter a later one during the load, and may leave it again.
+    A room that stops early is disconnected whatever it lacks, which shows that the verdict doesn't rely on its waiting.
     """
 
     def offset(number):
@@ -47,7 +50,7 @@ def judged(deliveries, *, room, stream, kind, snapshot=None, entered_after=(0, 0
             return number if kind == "recorded" else 0
         return offset_of(f"1800000000000-{number}")
 
-    shared = Shared(50, None, load_has_begun=room != "first")
+    shared = Shared(50, None, load_has_begun=not room.startswith("first"))
     channels = [Channel(shared, name, "room:A") for name in ("ann", "bob", "cy")]
     for channel, start in zip(channels, entered_after, strict=True):
         position = StreamPosition(offset(start), "db-1" if stream == "durable" else "1")
@@ -56,9 +59,17 @@ def judged(deliveries, *, room, stream, kind, snapshot=None, entered_after=(0, 0
         for number in events:
             tags = {"id": str(number), "type": "moved"} | ({"sequence": str(number)} if kind == "recorded" else {})
             channel.receive(Mock(offset=offset(number), tags=tags), None)
+        channel.membership.before_load |= room.startswith("starts late")
         if room == "later, then left":
             channel.membership.state = "left"
     rows = [PublishedRow(str(each), "secret" if each in hidden else "moved", each, True) for each in EVENTS]
+    if room.endswith("stops early"):
+        log = shared.logs["room:A"]
+        Departure("room:A", log, log.memberships, rows if kind == "recorded" else []).record()
+        for membership in log.memberships:
+            membership.state = "left"
+        # A timer fires after the players have gone.
+        rows.append(PublishedRow("6", "moved", 6, True))
     findings = Findings()
     Verifier("room:A", shared.logs["room:A"], rows if kind == "recorded" else [], {"moved"}).add_to(findings)
     result = GameResult(plan_with(), "here", outbox_unknown="", durable=stream == "durable")
@@ -81,7 +92,7 @@ def acceptable_phrases(fault, victims, stream, kind):
 
 @pytest.mark.parametrize("kind", ["recorded", "direct"])
 @pytest.mark.parametrize("stream", ["plain", "durable"])
-@pytest.mark.parametrize("room", ["first", "later", "later, then left"])
+@pytest.mark.parametrize("room", ["first", "later", "later, then left", *STAGED_ROOMS])
 def test_no_planted_fault_goes_unmentioned(room, stream, kind):
     unnoticed = []
     cells = itertools.product(("lose", "duplicate", "swap"), PLACES, ("one", "all"), (None, {}))
@@ -90,7 +101,7 @@ def test_no_planted_fault_goes_unmentioned(room, stream, kind):
         deliveries = [wrong] * 3 if victims == "all" else [EVENTS, wrong, EVENTS]
         result = judged(deliveries, room=room, stream=stream, kind=kind, snapshot=snapshot)
         phrases = acceptable_phrases(fault, victims, stream, kind)
-        is_provable = kind == "recorded" and (room == "first" or place == "middle")
+        is_provable = kind == "recorded" and (room in ("first", *STAGED_ROOMS) or place == "middle")
         is_listed = any(phrase in line for phrase in phrases for line in result.not_judged)
         if result.exact and (is_provable or not is_listed):
             unnoticed.append((fault, place, victims, snapshot))
@@ -99,10 +110,21 @@ def test_no_planted_fault_goes_unmentioned(room, stream, kind):
 
 @pytest.mark.parametrize("snapshot", [None, {}])
 @pytest.mark.parametrize("stream", ["plain", "durable"])
-@pytest.mark.parametrize("room", ["first", "later", "later, then left"])
+@pytest.mark.parametrize("room", ["first", "later", "later, then left", *STAGED_ROOMS])
 def test_nothing_is_listed_without_a_fault(room, stream, snapshot):
     result = judged([EVENTS] * 3, room=room, stream=stream, kind="recorded", snapshot=snapshot)
     assert (result.exact, result.not_judged) == (True, [])
+
+
+@pytest.mark.parametrize("kind", ["recorded", "direct"])
+@pytest.mark.parametrize("stream", ["plain", "durable"])
+def test_stopping_early_changes_no_verdict(stream, kind):
+    for fault, place, victims in itertools.product(("lose", "duplicate", "swap"), PLACES, ("one", "all")):
+        wrong = planted(fault, place)
+        deliveries = [wrong] * 3 if victims == "all" else [EVENTS, wrong, EVENTS]
+        stayed = judged(deliveries, room="starts late", stream=stream, kind=kind)
+        stopped = judged(deliveries, room="starts late, stops early", stream=stream, kind=kind)
+        assert stopped.flaws == stayed.flaws, (fault, place, victims)
 
 
 @pytest.mark.parametrize("stream", ["plain", "durable"])
