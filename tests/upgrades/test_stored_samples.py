@@ -1,0 +1,99 @@
+"""Samples of stored format 27, as literal bytes. Later releases must read them, and 1.10 must leave them alone.
+
+Never edit a sample: users' databases contain such rows.
+"""
+
+import uuid
+from datetime import UTC, datetime
+
+import pytest
+
+from tests.support.consumers import KEY, ORDERS, add_entry
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.outbox import column, execute
+from tests.support.releases import check_out
+from tests.support.waiting import wait_until
+from zzol_relay import Stream, migrate
+from zzol_relay.app.internals import process_of
+from zzol_relay.operations.history import Period, read_history
+from zzol_relay.operations.sql.history import HistoryStore
+from zzol_relay.outbox.recurring.sql.store import RecurringStore
+
+pytestmark = [pytest.mark.upgrades, ON_ONE_DATABASE]
+
+NOW = datetime(2027, 1, 2, 19, 30, tzinfo=UTC)
+DUTY_ROWS = [
+    {
+        "name": "cron:ad01f0b77a1250dd6a254f48",
+        "holder": b"0123456789abcdef",
+        "last_run_at": "2027-01-01 19:00:00",
+        "progress": b'{"channel":"room:A","type":"reset","cron":"0 4 * * *","timezone":"Asia/Seoul",'
+        b'"since":"2026-12-24T10:00:00Z"}',
+    },
+    {
+        "name": "history:0739",
+        "holder": b"0123456789abcdef",
+        "last_run_at": None,
+        "progress": b'{"hour":499699,"sources":{"":[7,0,0,{}],"pay":[5,4,2,{"KeyError: shop/pay.py in pay":[4,2]}]}}',
+    },
+]
+DELETED = f"{KEY}:group:billing:deleted", {"1798916400000-0": 1798916400000}
+OLD = """
+    import sys
+    sys.path.insert(0, sys.argv.pop())
+    import zzol_relay
+    from zzol_relay import Relay
+
+    assert zzol_relay.__file__.startswith(sys.path[0])
+    database, redis = sys.argv[1:]
+    with Relay(database, redis_url=redis) as relay:
+        relay.cleanup()
+        print("findings", [each.name for each in relay.diagnose() if each.level != "info"], flush=True)
+"""
+
+
+@pytest.fixture
+def samples(engine, redis_client):
+    """Migrate the database, and store the samples."""
+    migrate(engine)
+    columns = ", ".join(DUTY_ROWS[0])
+    values = ", ".join(f":{name}" for name in DUTY_ROWS[0])
+    for row in DUTY_ROWS:
+        execute(engine, f"INSERT INTO zzol_relay_duty ({columns}) VALUES ({values})", **row)
+    redis_client.zadd(*DELETED)
+
+
+def test_a_schedule_continues_from_its_row_with_the_same_event_id(samples, engine, make_relay, monkeypatch):
+    read = RecurringStore.read
+    monkeypatch.setattr(RecurringStore, "read", lambda store, names=None: (NOW, read(store, names)[1]))
+    relay = make_relay(engine, start=False)
+    relay.recurring("room:A", "reset", cron="0 4 * * *", timezone="Asia/Seoul")
+    process_of(relay).recurring.run_once()
+    expected = uuid.UUID("2035c9d9-d384-5dd0-aa17-580ab05e5ebf")
+    assert column(engine, "SELECT event_id FROM zzol_outbox_scheduled") == [expected.bytes]
+
+
+def test_an_hour_of_history_is_read(samples, database, monkeypatch):
+    monkeypatch.setattr(HistoryStore, "now", lambda store: NOW.timestamp())
+    history = read_history(database, Period(steps=1, hours_per_step=1))
+    assert history.series[""].done == [7]
+    assert (history.series["pay"].done, history.series["pay"].dead) == ([5], [2])
+    assert history.causes["pay", "KeyError: shop/pay.py in pay"].failed == 4
+
+
+def test_a_copy_keeps_its_id_and_deleted_entries_are_reported(samples, engine, make_relay, redis_client):
+    relay = make_relay(engine, [ORDERS, Stream(name="unpaid", groups=True)], start=False, worker=False)
+    relay.consumer("billing", stream="orders", max_attempts=1, dead_letter_stream="unpaid")(lambda *_: 1 / 0)
+    add_entry(redis_client, "A", 1, id=str(uuid.UUID(int=1)))
+    relay.start()
+    expected = uuid.UUID("6280a6a6-5165-534b-b4a1-3f64f6803e58")
+    wait_until(lambda: column(engine, "SELECT event_id FROM zzol_outbox_scheduled") == [expected.bytes])
+    assert "deleted:billing" in [finding.name for finding in relay.diagnose()]
+
+
+def test_the_previous_release_ignores_them(samples, engine, database_url, redis_server, run_child, tmp_path):
+    check_out("31f0c7e", tmp_path)
+    child = run_child(OLD, database_url, redis_server.url, str(tmp_path))
+    assert child.wait_for_line("findings", 60) == "findings []"
+    kept = column(engine, "SELECT progress FROM zzol_relay_duty WHERE name LIKE '%:%' ORDER BY name")
+    assert kept == [row["progress"] for row in DUTY_ROWS]
