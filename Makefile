@@ -35,42 +35,18 @@ README_PY := $(README_VENV)/bin/python
 README_UV := UV_PYTHON=$(README_PY) $(README_VENV)/bin/uv --quiet
 
 # tests/support/selection.py divides the tests into tiers, orders the files, and chooses the number of processes.
+# It also defines --files-marked, which unlike -m doesn't import the other test files.
 TEST_PROCESSES ?= auto
 PYTEST := -m pytest -n $(TEST_PROCESSES) --dist loadfile --no-loadscope-reorder
 PYTEST_OPTIONS = --durations=10 --durations-by-file=20 $(if $(DISTURB),--disturb $(DISTURB)) $(PYTEST_ARGS)
 # Tests in these tiers start many subprocesses, so they run separately, with fewer pytest workers.
 FILE_TIERS := browsers docs integration load upgrades
-# Selected unit tests that need no server, and one file for each main delivery path.
-QUICK_TESTS := tests/base/events tests/base/background $(patsubst %,tests/%.py, \
-	base/test_batches base/test_error_report base/test_pauses base/test_retry_policy base/test_settings \
-	base/test_spellings outbox/test_ordering outbox/scheduled/test_busy_channels recovery/failover/test_timeline \
-	recovery/moves/test_redis_choice \
-	app/test_first_mistakes consumers/test_delivered_entries consumers/test_lanes consumers/test_sequence_check \
-	metrics/test_values operations/test_checks operations/test_diagnosis outbox/test_circuit_breaker \
-	package/test_design_notes package/test_public_api \
-	base/redis/test_entry base/redis/test_keys subscriptions/test_seen_events upgrades/test_surface \
-	outbox/test_recording outbox/test_poller outbox/test_publish_script consumers/test_consumers hub/test_commands)
-# The main paths, and the code that depends most on the version of a library.
-MAIN_PATH_TESTS := $(patsubst %,tests/%.py, \
-	base/database/test_derived_pool base/redis/test_redis_py base/redis/test_redis_py_versions base/redis/test_redis_tls \
-	base/redis/test_redis_urls cli/test_usage consumers/test_consumers consumers/test_sharing hub/test_commands \
-	outbox/test_async_commits outbox/test_holders_on_a_loop outbox/test_poller outbox/test_recording \
-	outbox/test_routed_sessions)
-NEWEST_TESTS := $(MAIN_PATH_TESTS) $(patsubst %,tests/%.py, \
-	base/database/test_urls cleanup/test_cleanup compat/test_hub_names hub/test_claims_and_keys hub/test_jwks \
-	hub/test_tokens hub/test_websockets_library outbox/test_record_at_commit)
-# Claims, consumers, replays, cleanup and query plans depend most on the server's locks and its optimizer.
-MYSQL8_TESTS := $(patsubst %,tests/%.py, \
-	base/database/test_growth base/database/test_plans cleanup/test_cleanup cleanup/test_statements_and_locks \
-	consumers/test_consumers dead_letters/test_of_consumers consumers/test_lone_events consumers/test_replay_rules \
-	consumers/test_replays dead_letters/test_of_the_outbox outbox/test_backlog outbox/test_poller)
 MYSQL := 8.4
 MYSQL8_ROOT = $(abspath build/mysql-$(MYSQL))
 # Old versions of one package may trigger deprecation warnings in another.
 OLDEST_OPTIONS = -W ignore::DeprecationWarning $(PYTEST_ARGS)
 # The major versions between the oldest and the one in constraints.txt.
 REDIS_PY_VERSIONS := 6.0.0 7.0.0
-TLS_TESTS := tests/base/database/test_tls_like_the_engine.py tests/base/database/test_tls_modes.py tests/django/test_tls.py
 OLDEST_DRIVERS = $(shell $(PY) tests/support/oldest.py | grep -E '^(aiomysql|asyncmy|PyMySQL)==') mysqlclient==2.2.1
 # constraints.txt has asyncmy 0.2, which reads TLS arguments differently.
 ASYNCMY_3 := asyncmy==0.3.0
@@ -104,7 +80,7 @@ serve: $(SERVE_READY) ## Everyday: Run the standalone server with a temporary da
 
 .PHONY: quick
 quick: lint ## Everyday: Lint and run the most important tests, in about a minute (PYTEST_ARGS=…)
-	$(PY) -m pytest -q -m 'not slow and not variant' --hypothesis-profile quick $(QUICK_TESTS) $(PYTEST_ARGS)
+	$(PY) -m pytest -q -m 'not slow and not variant' --hypothesis-profile quick --files-marked=quick $(PYTEST_ARGS)
 
 # The servers are installed in parallel with the Python packages.
 .PHONY: test
@@ -135,7 +111,7 @@ define with_drivers
 target=$(abspath build/drivers/$(1)); \
 rm -rf "$$target"; \
 $(PY) -m pip install --quiet --disable-pip-version-check --no-deps --target "$$target" $(2); \
-PYTHONPATH=$$target $(PY) -m pytest -q $(TLS_TESTS) $(3)
+PYTHONPATH=$$target $(PY) -m pytest -q --files-marked=driver_tls $(3)
 endef
 
 .PHONY: test-rest
@@ -176,7 +152,7 @@ test-oldest: $(OLDEST_READY) ## More tests: Run all tests with the oldest depend
 .PHONY: quick-oldest
 quick-oldest: $(OLDEST_READY) ## More tests: Test the main paths with the oldest dependencies, each older redis-py, and make test-tls
 	@VENV=$(OLDEST_VENV) loadtest/harness/prepare.sh basic
-	$(OLDEST_PY) $(PYTEST) -q -m 'not variant and not timed' --hypothesis-profile quick $(MAIN_PATH_TESTS) $(OLDEST_OPTIONS)
+	$(OLDEST_PY) $(PYTEST) -q -m 'not variant and not timed' --hypothesis-profile quick --files-marked=main_path $(OLDEST_OPTIONS)
 	for version in $(REDIS_PY_VERSIONS); do \
 		target=$(abspath $(OLDEST_VENV))/redis-$$version; \
 		$(OLDEST_UV) pip install --no-deps --target "$$target" redis==$$version; \
@@ -201,7 +177,7 @@ newest-venv:
 quick-newest: newest-venv ## More tests: Test the main paths with the versions that the README's installation gets today
 	@VENV=$(README_VENV) loadtest/harness/prepare.sh basic
 	$(README_PY) $(PYTEST) -q -m 'not variant and not timed' -k 'not aiomysql' --hypothesis-profile quick \
-		$(NEWEST_TESTS) $(PYTEST_ARGS)
+		--files-marked=main_path --files-marked=newest $(PYTEST_ARGS)
 
 # The extra "async" limits PyMySQL, because aiomysql does not work with the newest.
 .PHONY: test-tls
@@ -216,7 +192,7 @@ test-tls: $(TEST_READY) ## More tests: Compare the relay's TLS with that of each
 test-mysql8: $(TEST_READY) ## More tests: Test claims, consumers, replays, cleanup and query plans on MySQL 8.4, or with MYSQL=8.0
 	@loadtest/harness/prepare.sh mysql8 $(MYSQL) '$(MYSQL8_ROOT)'
 	PATH='$(MYSQL8_ROOT)/bin':$$PATH $(PY) $(PYTEST) -q -m variant -k 'mysql and not maria and not mysqldb' \
-		$(MYSQL8_TESTS) $(PYTEST_OPTIONS)
+		--files-marked=locks_and_plans $(PYTEST_OPTIONS)
 
 .PHONY: lint
 lint: $(DEV_READY) ## Everyday: Check style and formatting with Ruff

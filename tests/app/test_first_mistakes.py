@@ -18,6 +18,8 @@ from zzol_relay.hub import Tokens
 from zzol_relay.hub.drain import DrainSignal
 from zzol_relay.metrics import Metrics
 
+pytestmark = pytest.mark.quick
+
 STREAMS = [Stream(name="room", shards=2)]
 
 

@@ -4,6 +4,8 @@ import pytest
 
 from zzol_relay.base.batches import batched
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(
     ("items", "parts"),

@@ -11,6 +11,8 @@ import sqlmodel
 from zzol_relay.base.reporting.error_report import MAX_ERROR, MAX_TRACEBACK, report_error
 from zzol_relay.base.reporting.masking import mask_url
 
+pytestmark = pytest.mark.quick
+
 DATA = {
     "mail": "ann@example.org",
     "items": [{"card": 41111111}],

@@ -2,7 +2,11 @@
 
 from datetime import datetime
 
+import pytest
+
 from zzol_relay.base.deployment.pauses import RESHARD_REASON, Pause, reshard_counts
+
+pytestmark = pytest.mark.quick
 
 
 def test_the_reason_of_a_reshard_is_a_stored_format():

@@ -6,6 +6,8 @@ from hypothesis import strategies as st
 
 from zzol_relay.base.retry_policy import backoff, batch_limit, throttle_delay
 
+pytestmark = pytest.mark.quick
+
 
 @given(st.integers(1, 5000), st.floats(0, 1, exclude_max=True))
 def test_backoff_grows_within_its_bounds(failures, jitter):

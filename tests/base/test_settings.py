@@ -9,6 +9,8 @@ from zzol_relay.base.config.settings import Settings, Stream, value_sources
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.reporting.masking import mask_url
 
+pytestmark = pytest.mark.quick
+
 
 def test_environment_overrides_defaults_and_arguments_override_both():
     environ = {"ZZOL_BATCH_ROWS": "50", "ZZOL_POLL_INTERVAL": "0.25", "ZZOL_MODE": "polling", "PATH": "/bin"}

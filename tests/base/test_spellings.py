@@ -20,6 +20,8 @@ from zzol_relay.dashboard import Access
 from zzol_relay.operations.formatting import parse_time
 from zzol_relay.server.config import api_keys, load_config, tokens_of
 
+pytestmark = pytest.mark.quick
+
 KEY = "0123456789abcdef0123456789abcdef"
 PASTED = ["\ufeff{}", "{}\r", "{}\n", "{}\r\n", '"{}"', "'{}'", '\ufeff"{}"\r\n', " {} "]
 

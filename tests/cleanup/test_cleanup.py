@@ -19,7 +19,7 @@ from zzol_relay.base.database.tables import UNCLAIMED
 from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.core.telemetry import CleanedUp, DeadlockRetried, Recovered
 
-pytestmark = pytest.mark.usefixtures("relay_tables")
+pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.newest, pytest.mark.locks_and_plans]
 
 
 def test_recovery_leaves_a_claim_that_was_just_renewed(producer, worker, engine, claims):

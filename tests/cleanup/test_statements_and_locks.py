@@ -12,7 +12,7 @@ from tests.support.rows import add_published, rows_read
 from tests.support.timeouts import SHORT
 from zzol_relay.core.telemetry import DeadlockRetried
 
-pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_MARIADB_11_TOO]
+pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_MARIADB_11_TOO, pytest.mark.locks_and_plans]
 
 YOUNG = datetime(2101, 1, 1)
 

@@ -10,6 +10,8 @@ from tests.support.databases import ON_ONE_DATABASE
 from zzol_relay.cli.program import app
 from zzol_relay.embedded import free_port
 
+pytestmark = pytest.mark.main_path
+
 NOBODY = "0192f0a0-0000-7000-8000-000000000000"
 
 

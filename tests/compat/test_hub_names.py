@@ -15,7 +15,11 @@ from zzol_relay import ConfigurationError, Event, Stream
 from zzol_relay.hub import Frames, Grant, Hub, Limits, Snapshot, TokenExpiredError, Tokens
 from zzol_relay.hub.auth.tokens import ClientAuthenticator
 
-pytestmark = [pytest.mark.upgrades, pytest.mark.filterwarnings("ignore:.* is deprecated. :DeprecationWarning")]
+pytestmark = [
+    pytest.mark.upgrades,
+    pytest.mark.filterwarnings("ignore:.* is deprecated. :DeprecationWarning"),
+    pytest.mark.newest,
+]
 
 SECRET = b"k" * 64
 TOKENS = Tokens({"k": SECRET, "other": b"o" * 64})

@@ -30,7 +30,12 @@ from zzol_relay import InboundEvent, Stream
 from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.core.telemetry import ConsumerBehind, ConsumerFailed, ConsumerHandled, GroupRestored
 
-pytestmark = pytest.mark.usefixtures("relay_tables")
+pytestmark = [
+    pytest.mark.usefixtures("relay_tables"),
+    pytest.mark.quick,
+    pytest.mark.main_path,
+    pytest.mark.locks_and_plans,
+]
 
 
 class Gate:

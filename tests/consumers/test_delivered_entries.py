@@ -1,11 +1,14 @@
 """After Redis lost entries, a reader reads its shard again. It must deliver every new entry, and no old one."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.subscriptions.shard import DeliveredEntries
+
+pytestmark = pytest.mark.quick
 
 
 def entry(number: int, event: str = "") -> Entry:

@@ -11,6 +11,8 @@ from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneResult
 from zzol_relay.consumers.scheduling.lanes import Lanes
 
+pytestmark = pytest.mark.quick
+
 PAGE = 20
 
 

@@ -24,7 +24,7 @@ from zzol_relay.consumers.sql.inbox import Inbox, InboxState
 from zzol_relay.recovery.failover.sql.store import TIMELINE
 from zzol_relay.recovery.failover.timeline import Timeline
 
-pytestmark = [pytest.mark.usefixtures("effects"), ON_MARIADB_11_TOO]
+pytestmark = [pytest.mark.usefixtures("effects"), ON_MARIADB_11_TOO, pytest.mark.locks_and_plans]
 
 CHECKPOINT = "SELECT last_sequence FROM zzol_inbox_checkpoint WHERE channel = 'orders:A'"
 FINISH = text(

@@ -17,7 +17,7 @@ from zzol_relay import DeadLetterFilter, PausedError, RetryLater
 from zzol_relay.consumers.sql.dead_letter_queue import DeadLetterQueue
 from zzol_relay.core.telemetry import ConsumerDeadLettered
 
-pytestmark = pytest.mark.usefixtures("relay_tables")
+pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.locks_and_plans]
 
 LOCK_FIRST = text("SELECT fields FROM zzol_inbox_dead_letter ORDER BY id LIMIT 1 FOR UPDATE")
 OLD_RELEASE = {"types": ["order.paid"], "versions": {"order.paid": 1}}

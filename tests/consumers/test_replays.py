@@ -15,7 +15,7 @@ from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import InboundEvent, Relay, StateMachine
 from zzol_relay.core.telemetry import ConsumerHandled
 
-pytestmark = pytest.mark.usefixtures("relay_tables")
+pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.locks_and_plans]
 
 
 def consume(relay: Relay, *names: str) -> None:

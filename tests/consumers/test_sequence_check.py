@@ -4,6 +4,8 @@ import pytest
 
 from zzol_relay.consumers.transactions.sequence_check import Decision, decide, has_gap, next_checkpoint
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(
     ("sequence", "outcome", "options", "decision"),

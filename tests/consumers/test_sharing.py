@@ -18,7 +18,7 @@ from tests.support.waiting import until, wait_until
 from zzol_relay import RejectedError, RetryLater, Stream
 from zzol_relay.consumers.scheduling.lanes import Lanes
 
-pytestmark = [pytest.mark.usefixtures("relay_tables", "after_a_burst"), ON_ONE_DATABASE]
+pytestmark = [pytest.mark.usefixtures("relay_tables", "after_a_burst"), ON_ONE_DATABASE, pytest.mark.main_path]
 
 
 class Base(DeclarativeBase):

@@ -18,6 +18,8 @@ from zzol_relay import DeadLetterError, DeadLetterFilter, InboundEvent, Relay
 from zzol_relay.core.telemetry import ConsumerDeadLettered
 from zzol_relay.metrics import Metrics
 
+pytestmark = pytest.mark.locks_and_plans
+
 
 class Handler:
     """Fails on the numbers in ``broken``."""

@@ -22,7 +22,7 @@ from zzol_relay import (
 )
 from zzol_relay.dead_letters.sql import failure_list as store
 
-pytestmark = pytest.mark.usefixtures("relay_tables")
+pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.locks_and_plans]
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from tests.support.databases import ON_MYSQLDB_TOO
 from tests.support.tls_matrix import CIPHER, LEAKY_DRIVERS, compare, outcome_of, read_cipher
 from zzol_relay.django.databases import engine_of
 
-pytestmark = pytest.mark.release
+pytestmark = [pytest.mark.release, pytest.mark.driver_tls]
 
 
 def own_cipher(alias):

@@ -12,6 +12,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from zzol_relay import ConfigurationError
 from zzol_relay.hub import Grant, TokenError, TokenExpiredError, Tokens
 
+pytestmark = pytest.mark.newest
+
 KEY = "k" * 32
 PASTED = ["\ufeff{}", "{}\n", "{}\r", "{}\r\n", '"{}"', "'{}'", '\ufeff"{}"\r\n']
 

@@ -21,6 +21,8 @@ from zzol_relay.hub import CloseCode, RefusedError, keepalive
 from zzol_relay.hub.wire.protobuf import PROTOBUF
 from zzol_relay.hub.wire.protocol import JSON
 
+pytestmark = [pytest.mark.quick, pytest.mark.main_path]
+
 
 async def test_a_channel_needs_a_token_that_allows_it(serve):
     server = await serve(presence=True, publish=lambda member, data: None)

@@ -15,6 +15,8 @@ from zzol_relay.core.telemetry import LoopFailed
 from zzol_relay.hub import TokenError, Tokens
 from zzol_relay.hub.auth import jwks
 
+pytestmark = pytest.mark.newest
+
 KEYS = {
     "old": (ec.generate_private_key(ec.SECP256R1()), "ES256"),
     "new": (ed25519.Ed25519PrivateKey.generate(), "EdDSA"),

@@ -20,6 +20,8 @@ from zzol_relay.hub.wire.asgi import header
 from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, UnsubscribeCode
 from zzol_relay.hub.wire.origins import checked_origins, origin_allowed
 
+pytestmark = pytest.mark.newest
+
 OLD, NEW, OTHER = b"o" * 32, "n" * 32, b"x" * 32
 
 

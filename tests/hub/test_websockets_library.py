@@ -20,6 +20,8 @@ from tests.support.hub import TOKENS, Peer, add
 from tests.support.waiting import MAX_WAIT, until
 from zzol_relay.hub import CloseCode
 
+pytestmark = pytest.mark.newest
+
 OLDER = tuple(map(int, version("websockets").split(".")[:2])) < (17, 4)
 PING, FIRST_PART, NEXT_PART = (kind + b"\x80\0\0\0\0" for kind in (b"\x89", b"\x01", b"\x00"))
 

@@ -22,6 +22,8 @@ from zzol_relay.embedded import sqlite_url
 from zzol_relay.metrics import BUCKETS, METRICS, Metrics
 from zzol_relay.recovery.losses.sql.reports import DataLoss, Repaired
 
+pytestmark = pytest.mark.quick
+
 ID = uuid.UUID(int=1)
 IDS = (ID, uuid.UUID(int=2))
 NOW = 1_800_000_000.0

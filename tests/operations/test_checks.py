@@ -16,6 +16,8 @@ from zzol_relay.base.requirements.server_requirements import (
 )
 from zzol_relay.operations.operator import timeout_factor
 
+pytestmark = pytest.mark.quick
+
 REDIS = RedisFacts(version="7.0.15", role="master", policy="noeviction", aof=True, rdb=True)
 
 

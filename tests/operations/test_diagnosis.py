@@ -12,6 +12,8 @@ from zzol_relay.operations.redis.diagnostics import RedisState
 from zzol_relay.operations.trends import Trends, quantile
 from zzol_relay.recovery.losses.sql.reports import DataLoss, Repaired
 
+pytestmark = pytest.mark.quick
+
 
 def failing(attempts: int) -> Instance:
     return instance(failing={"billing": {"event_id": "e", "attempts": attempts, "error": "no"}})

@@ -17,7 +17,7 @@ from tests.support.streams import outbox_rows, statuses, values
 from tests.support.waiting import until
 from zzol_relay import Event
 
-pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("relay_tables")]
+pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("relay_tables"), pytest.mark.main_path]
 
 
 @pytest.fixture(params=["aiomysql", "asyncmy"])

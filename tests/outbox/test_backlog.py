@@ -14,7 +14,7 @@ from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.redis.outcome import Outcome, OutcomeKind
 from zzol_relay.outbox.redis.publisher import OutboxPublisher
 
-pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.extended]
+pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.extended, pytest.mark.locks_and_plans]
 
 BATCH = 50
 ROWS = 60 * BATCH

@@ -10,6 +10,8 @@ from tests.support.waiting import MAX_WAIT
 from zzol_relay.core.telemetry import CircuitChanged
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 
+pytestmark = pytest.mark.quick
+
 
 def test_the_circuit_breaker_stays_closed_if_its_thread_cannot_start():
     """Without its probe it would stay open until the process ends."""

@@ -18,7 +18,7 @@ from tests.support.waiting import wait_until
 from zzol_relay import RecordingError
 from zzol_relay.outbox import loop_locks
 
-pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("relay_tables")]
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("relay_tables"), pytest.mark.main_path]
 
 DRIVERS = pytest.mark.parametrize("driver", ["aiomysql", "asyncmy"])
 

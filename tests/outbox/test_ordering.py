@@ -11,6 +11,8 @@ from zzol_relay.base.events.event import Event
 from zzol_relay.base.retry_policy import batch_limit
 from zzol_relay.outbox.ordering import BatchPlan, Mode, OutgoingEvent, plan_batch, predecessor_done
 
+pytestmark = pytest.mark.quick
+
 
 def row(
     id_: int, sequence: int | None, channel: str = "room:A", *, prev: int | None = None, retry_count: int = 0,

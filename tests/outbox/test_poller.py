@@ -21,7 +21,12 @@ from zzol_relay.outbox.delivery import Delivery
 from zzol_relay.outbox.delivery_result import DeliveryResult
 from zzol_relay.outbox.sql.poller.claims import ClaimStore
 
-pytestmark = pytest.mark.usefixtures("relay_tables")
+pytestmark = [
+    pytest.mark.usefixtures("relay_tables"),
+    pytest.mark.quick,
+    pytest.mark.main_path,
+    pytest.mark.locks_and_plans,
+]
 
 
 def take_over(engine: Engine, sequence: int) -> None:

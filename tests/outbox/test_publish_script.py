@@ -21,7 +21,7 @@ from zzol_relay.outbox.ordering import Mode, OutgoingEvent
 from zzol_relay.outbox.redis.outcome import Outcome, OutcomeKind
 from zzol_relay.outbox.redis.publisher import OutboxPublisher
 
-pytestmark = ON_EACH
+pytestmark = [ON_EACH, pytest.mark.quick]
 
 ROOMS = Stream(name="room", retention=0)
 

@@ -19,7 +19,7 @@ from zzol_relay import Event, InvalidEventError, RecordingError, SequenceError, 
 from zzol_relay.migrations import migrate
 from zzol_relay.testing import publish_uncommitted_for_tests, recorded_events
 
-pytestmark = pytest.mark.usefixtures("relay_tables")
+pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.newest]
 
 
 class Base(DeclarativeBase):

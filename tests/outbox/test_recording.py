@@ -26,7 +26,7 @@ from zzol_relay.base.database.tables import UNCLAIMED
 from zzol_relay.core.telemetry import Published, Recorded, Settled
 from zzol_relay.outbox.after_commit import AfterCommit
 
-pytestmark = pytest.mark.usefixtures("relay_tables")
+pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.quick, pytest.mark.main_path]
 
 
 class Base(DeclarativeBase):

@@ -13,7 +13,7 @@ from tests.support.outbox import column
 from tests.support.streams import outbox_rows, values
 from zzol_relay import RecordingError
 
-pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("relay_tables")]
+pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("relay_tables"), pytest.mark.main_path]
 
 WARNING = "several connections"
 

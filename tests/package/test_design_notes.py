@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.quick
+
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "zzol_relay"
 DESIGN = (ROOT / "DESIGN.md").read_text()

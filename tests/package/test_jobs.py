@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.jobs import JOBS, REGULAR_JOBS, RELEASE_JOBS, TIERS, Traits
 from tests.support.processes import ROOT
+from tests.support.selection import FILE_MARKERS, TESTS, file_markers
 
 SAMPLES = {
     "pytest.ini": "[pytest]\ntimeout = 120\naddopts = -p pytest_timeout -p no:unraisableexception\n",
@@ -78,6 +79,44 @@ def test_markers_and_parameters_choose_the_jobs(tmp_path):
         "browsers": ["test_screen"],
         "docs": ["test_page", "test_readme"],
     }
+
+
+def collect(directory, files, *options):
+    """Collect ``files`` in a separate run of pytest that has only the selection plugin."""
+    for name, code in {"pytest.ini": SAMPLES["pytest.ini"], **files}.items():
+        (directory / name).parent.mkdir(exist_ok=True)
+        (directory / name).write_text(code)
+    env = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", "-p", "tests.support.selection", "--collect-only", "-q", *options]
+    return subprocess.run(command, cwd=directory, env=env, capture_output=True, text=True, timeout=100)
+
+
+def test_files_marked_imports_only_the_files_with_one_of_the_markers(tmp_path):
+    files = {
+        "test_one_line.py": "import pytest\npytestmark = pytest.mark.quick\ndef test_a(): ...",
+        "test_list.py": "import pytest\npytestmark = [\n pytest.mark.docs,\n pytest.mark.newest,\n]\ndef test_b(): ...",
+        "test_other_marker.py": "import not_installed\npytestmark = pytest.mark.main_path",
+        "unmarked/conftest.py": "import not_installed",
+        "unmarked/test_unmarked.py": "import not_installed",
+    }
+    done = collect(tmp_path, files, "--files-marked=quick", "--files-marked=newest")
+    assert done.returncode == 0, done.stdout
+    assert re.findall(r"::(\w+)", done.stdout) == ["test_a", "test_b"]
+
+
+def test_a_file_marker_on_a_single_test_is_refused(tmp_path):
+    done = collect(tmp_path, {"test_one.py": "import pytest\n@pytest.mark.quick\ndef test_a(): ..."})
+    assert done.returncode == pytest.ExitCode.USAGE_ERROR
+    assert "put the marker quick in the file's pytestmark" in done.stderr
+
+
+def test_each_file_marker_has_files_a_make_target_and_a_row_in_the_readme():
+    assert {marker for path in TESTS.rglob("test_*.py") for marker in file_markers(path)} == set(FILE_MARKERS)
+    assert set(re.findall(r"--files-marked=(\w+)", (ROOT / "Makefile").read_text(encoding="utf-8"))) == set(
+        FILE_MARKERS
+    )
+    page = (TESTS / "README.md").read_text(encoding="utf-8")
+    assert [marker for marker in FILE_MARKERS if f"| `{marker}` |" not in page] == []
 
 
 @pytest.fixture

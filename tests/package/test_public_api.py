@@ -12,6 +12,8 @@ from packaging.utils import canonicalize_name
 import zzol_relay
 from tests.support import surface
 
+pytestmark = pytest.mark.quick
+
 PUBLIC = [
     "AuditEntry", "Backlog", "BrokerError", "BrokerUnavailableError", "ConfigurationError",
     "ConsumerDeadLetter", "DeadLetterError", "DeadLetterFilter", "DirectEvent", "EmbeddedServiceError", "Entry",

@@ -9,6 +9,8 @@ from zzol_relay.base.redis.entry import Entry
 from zzol_relay.subscriptions import seen_events
 from zzol_relay.subscriptions.seen_events import SeenEvents
 
+pytestmark = pytest.mark.quick
+
 
 def entry(at, event, former=(), **more):
     fields = {"id": event, "subject": "room:A", "sequence": 1, "prevsequence": 0, **more}

@@ -22,6 +22,18 @@ TESTS = Path(__file__).resolve().parents[1]
 EXTENDED_MARKERS = ("extended", "release", "timed", "variant")
 """In any other file, a test with one of these is in the tier ``extended``."""
 
+FILE_MARKERS = {
+    "quick": "make quick: unit tests that need no server, and one file for each main delivery path",
+    "main_path": "make quick-oldest and quick-newest: the main paths, and code that depends on a library's version",
+    "newest": "make quick-newest: further code that a new version of a library may break",
+    "driver_tls": "make test-tls: the relay's TLS compared with that of each database driver",
+    "locks_and_plans": "make test-mysql8: code that depends most on the server's locks and its optimizer",
+}
+"""Markers for the ``pytestmark`` of a file, which ``--files-marked`` selects without importing the other files.
+
+``-k`` also matches the names of markers, so these names must not contain that of a server or a driver.
+"""
+
 SLOW = (
     "alerts/", "dashboard/test_browser", "docs/test_chat", "docs/test_load_balancers", "game_server/e2e/",
     "game_server/test_demo", "hub/sdk/", "loadtest/test_bench", "loadtest/test_chaos.py", "loadtest/test_rooms",
@@ -41,8 +53,10 @@ _MARKERS = (
     "release: runs only for a release, because it takes much CPU time or needs a further program",
     "regular: runs in every .ci/run, although its file runs only for a release",
     *(f"{name}: the tier of a whole file, for {what}" for name, what in FILE_TIERS.items()),
+    *(f"{name}: a whole file, for {what}" for name, what in FILE_MARKERS.items()),
 )
 _FILE_TIER = re.compile(rf"^pytestmark = \[?\s*pytest\.mark\.({'|'.join(FILE_TIERS)})\b", re.MULTILINE)
+_PYTESTMARK = re.compile(r"^pytestmark = .*(?:\n .*)*", re.MULTILINE)
 
 
 def first_few(values: Sequence[Any], count: int) -> list[Any]:
@@ -63,9 +77,22 @@ def file_tier(path: Path) -> str | None:
     return found[1] if found else None
 
 
+@functools.cache
+def file_markers(path: Path) -> frozenset[str]:
+    """The ``FILE_MARKERS`` in the file's ``pytestmark``. It does not import the file."""
+    found = _PYTESTMARK.search(path.read_text(encoding="utf-8"))
+    return frozenset(re.findall(r"pytest\.mark\.(\w+)", found[0] if found else "")).intersection(FILE_MARKERS)
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--tier", action="append", choices=TIERS, help="run only this tier; you can repeat it")
     parser.addoption("--job", choices=JOBS, help="run only the tests of this job of .ci/run")
+    parser.addoption(
+        "--files-marked",
+        action="append",
+        choices=FILE_MARKERS,
+        help="import and run only the files with this marker; you can repeat it",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -93,13 +120,20 @@ def _cores() -> int:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    if _tiers(config) == set(TIERS):
+    if _tiers(config) == set(TIERS) and not config.getoption("files_marked"):
         return None
     wanted = {tier if tier in FILE_TIERS else None for tier in _tiers(config)}
     files = collection_path.rglob("*.py") if collection_path.is_dir() else [collection_path]
-    is_wanted = any(file_tier(file) in wanted for file in files if file.match("test_*.py"))
+    is_wanted = any(
+        _has_wanted_marker(file, config) and file_tier(file) in wanted for file in files if file.match("test_*.py")
+    )
     # None leaves the decision to pytest.
     return None if is_wanted else True
+
+
+def _has_wanted_marker(path: Path, config: pytest.Config) -> bool:
+    wanted = config.getoption("files_marked")
+    return not wanted or not file_markers(path).isdisjoint(wanted)
 
 
 # A wrapper, so that the markers are there before ``-m`` selects, and the order is set after pytest has set its own.
@@ -107,18 +141,28 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
     items[:] = _one_variation_at_a_time(list(filter(_is_wanted, items)))
     for item in items:
+        _check_file_markers(item)
         if _is_variant(item):
             item.add_marker("variant")
         if _is_slow(item, float(config.getini("timeout"))):
             item.add_marker("slow")
             if item.get_closest_marker("timeout") is None:
                 item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT))
-    is_selected = {item: _is_selected(_traits(item), config) for item in items}
+    is_selected = {
+        item: _is_selected(_traits(item), config) and _has_wanted_marker(item.path, config) for item in items
+    }
     config.hook.pytest_deselected(items=[item for item in items if not is_selected[item]])
     items[:] = [item for item in items if is_selected[item]]
     yield
     if hasattr(config, "workerinput"):
         _spread(items)
+
+
+def _check_file_markers(item: pytest.Item) -> None:
+    """Reject a marker that ``--files-marked`` would overlook, such as one on a single test."""
+    markers = {marker.name for marker in item.iter_markers()}.intersection(FILE_MARKERS)
+    if markers and (misplaced := markers - file_markers(item.path)):
+        raise pytest.UsageError(f"{item.nodeid}: put the marker {misplaced.pop()} in the file's pytestmark")
 
 
 def _is_selected(test: Traits, config: pytest.Config) -> bool:

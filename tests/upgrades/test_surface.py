@@ -5,6 +5,8 @@ import pytest
 from tests.support import surface
 from tests.support.releases import COMMITS, additions_of
 
+pytestmark = pytest.mark.quick
+
 
 def test_everything_that_was_released_is_still_there():
     assert any(map(additions_of, COMMITS))

@@ -4,6 +4,8 @@ import platform
 
 import pytest
 
+pytestmark = pytest.mark.quick
+
 PROGRAM = """
 from zzol_relay.base.background.event_loop import new_event_loop
 from gevent import monkey; monkey.patch_all()

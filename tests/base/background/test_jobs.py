@@ -14,6 +14,8 @@ from zzol_relay.base import background
 from zzol_relay.base.background.jobs import DailyJob, Job, JobScheduler
 from zzol_relay.core.telemetry import LoopFailed, LoopSucceeded, TelemetryEvent
 
+pytestmark = pytest.mark.quick
+
 _TIMEOUT_SECONDS = 20.0
 
 

@@ -4,8 +4,12 @@ import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from tests.support.waiting import MAX_WAIT
 from zzol_relay.base.background import loop_origin
+
+pytestmark = pytest.mark.quick
 
 
 async def test_a_caller_stops_waiting_for_a_blocked_loop_which_does_the_work_later(monkeypatch, caplog):

@@ -13,6 +13,8 @@ from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.log import get_logger
 from zzol_relay.core.telemetry import LoopFailed, LoopSucceeded
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def clock(monkeypatch):

@@ -11,6 +11,8 @@ from zzol_relay.base.background.tasks import TaskSet, end_tasks, start_task, wai
 from zzol_relay.core.telemetry import TelemetryEvent
 from zzol_relay.direct.circuit_breaker import DirectCircuitBreaker
 
+pytestmark = pytest.mark.quick
+
 
 async def test_a_test_write_that_turns_its_cancellation_into_an_error_ends():
     begun = asyncio.Event()

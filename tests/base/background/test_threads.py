@@ -7,6 +7,8 @@ import pytest
 from tests.support.waiting import MAX_WAIT
 from zzol_relay.base.background.threads import call_on_thread
 
+pytestmark = pytest.mark.quick
+
 
 def test_a_call_runs_to_its_end_on_a_named_daemon_thread():
     go_on = threading.Event()

@@ -29,6 +29,8 @@ from zzol_relay import ConfigurationError, Event, RecordingError, Relay, Stream,
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.embedded import DatabaseServer
 
+pytestmark = pytest.mark.main_path
+
 AWKWARD = "a'b\"c\\d%e:f`g 방 🎮"
 """A channel's id and a payload that a wrong quotation or character set would change."""
 

@@ -18,7 +18,7 @@ from zzol_relay.base.background.jobs import JobScheduler
 from zzol_relay.cli.program import app
 from zzol_relay.outbox.outbox import Outbox
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(180), ON_MARIADB_11_TOO]
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(180), ON_MARIADB_11_TOO, pytest.mark.locks_and_plans]
 
 SMALL, LARGE = 2_000, 8_000
 """Rows in each table."""

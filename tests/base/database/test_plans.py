@@ -26,7 +26,7 @@ from zzol_relay.cleanup.sql.store import CleanupStore
 from zzol_relay.operations.operator import DashboardTools
 from zzol_relay.outbox.sql.poller.scheduling.interface import ClaimRequest
 
-pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.timeout(180), pytest.mark.locks_and_plans]
 
 ROWS = 30_000
 EFFECTIVE_SETTINGS = 7

@@ -16,7 +16,7 @@ from tests.support.tls_matrix import CIPHER, LEAKY_DRIVERS, compare, outcome_of,
 from zzol_relay import ConfigurationError, Settings
 from zzol_relay.base.database.connections.connection import Database
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.driver_tls]
 
 
 def engine_for(driver, url, arguments, query=None):

@@ -11,7 +11,7 @@ from loadtest.harness.proxy import TcpProxy
 from tests.support.requirements import require_mysqlclient
 from tests.support.tls_matrix import LEAKY_DRIVERS, read_cipher
 
-pytestmark = [pytest.mark.release, LEAKY_DRIVERS]
+pytestmark = [pytest.mark.release, LEAKY_DRIVERS, pytest.mark.driver_tls]
 
 PREFERRED = ["ssl_mode=PREFERRED", "tls=preferred", "sslmode=prefer", "ssl_verify_cert=false", "ssl_disabled=false"]
 STRICT = [

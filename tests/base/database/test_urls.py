@@ -18,6 +18,8 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.embedded import DatabaseServer
 from zzol_relay.migrations import migration_sql
 
+pytestmark = pytest.mark.newest
+
 
 @pytest.fixture(scope="module")
 def tls_server(authority):

@@ -16,6 +16,8 @@ from zzol_relay.base.events.data import JsonText, check_json, decode_client_data
 from zzol_relay.base.events.inbound_event import decode_event
 from zzol_relay.operations.formatting import format_payload
 
+pytestmark = pytest.mark.quick
+
 FIELDS = {"id": b"0" * 32, "type": b"t", "time": b"2026-01-01T00:00:00Z"}
 
 

@@ -16,6 +16,8 @@ from zzol_relay.base.events.data import encode_data
 from zzol_relay.base.events.event import MAX_KEY, MAX_NAME, MAX_SEQUENCE, Event, entry_fields, validate
 from zzol_relay.base.events.event_defaults import RANDOM_BITS, uuid7
 
+pytestmark = pytest.mark.quick
+
 GOOD = Event("room:방-1", "room.created", {"n": 1})
 
 

@@ -13,6 +13,8 @@ from zzol_relay import Event, InvalidEventError
 from zzol_relay.base.events.data import encode_data
 from zzol_relay.typed.declarations import EventTypes
 
+pytestmark = pytest.mark.quick
+
 
 class Seat(enum.IntEnum):
     NORTH = 1

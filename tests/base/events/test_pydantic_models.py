@@ -22,6 +22,8 @@ from zzol_relay.hub.wire.protocol import as_json
 from zzol_relay.projections.timers import Timer, Timers
 from zzol_relay.testing import recorded_events
 
+pytestmark = pytest.mark.quick
+
 NAIVE = datetime(2026, 1, 31, 8, 15)
 
 

@@ -12,6 +12,8 @@ from zzol_relay import Event, InboundEvent
 from zzol_relay.base.events.event import entry_fields
 from zzol_relay.base.events.event_defaults import complete
 
+pytestmark = pytest.mark.quick
+
 K = TypeVar("K")
 T = TypeVar("T")
 

@@ -4,6 +4,8 @@ import pytest
 
 from zzol_relay import Entry
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize("value", [b"", b"abc", b"1.5", b"\xff", b"9" * 10_000])
 def test_a_field_that_is_no_number_counts_as_missing(value):

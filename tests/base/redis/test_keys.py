@@ -4,6 +4,8 @@ import pytest
 
 from zzol_relay.base.redis.keys import logical_stream, shard_of, stream_keys
 
+pytestmark = pytest.mark.quick
+
 
 def test_the_stream_name_can_be_read_from_a_stream_key():
     assert [logical_stream(key) for key in stream_keys("app", "room.v2", 3)] == ["room.v2"] * 3

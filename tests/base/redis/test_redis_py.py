@@ -9,6 +9,8 @@ from redis.exceptions import ResponseError
 
 from zzol_relay.base.redis.connections.errors import is_outage
 
+pytestmark = pytest.mark.main_path
+
 
 @pytest.mark.parametrize(
     ("owner", "names"),

@@ -12,6 +12,8 @@ from zzol_relay.base.redis.connections.errors import describe, error_code, is_ou
 from zzol_relay.base.redis.connections.sync_client import connect, exchange
 from zzol_relay.base.redis.connections.url import read_url
 
+pytestmark = pytest.mark.main_path
+
 OUTAGES = [
     "ASK 3999 127.0.0.1:6381",
     "BUSY running a script",

@@ -25,6 +25,8 @@ from zzol_relay.base.redis.connections.async_client import AsyncClient
 from zzol_relay.core.telemetry import CircuitChanged
 from zzol_relay.embedded import RedisServer, free_port
 
+pytestmark = pytest.mark.main_path
+
 PASSWORD = f"p/w@:{secrets.token_hex(6)}"
 QUOTED = PASSWORD.replace("/", "%2F").replace("@", "%40").replace(":", "%3A")
 

@@ -14,6 +14,8 @@ from zzol_relay.base.redis.connections.async_client import AsyncClient
 from zzol_relay.base.redis.connections.sync_client import OpenConnections, connect
 from zzol_relay.embedded import RedisServer, free_port
 
+pytestmark = pytest.mark.main_path
+
 PASSWORD = "Sale50%Dec"
 
 

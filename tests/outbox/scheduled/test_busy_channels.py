@@ -1,6 +1,10 @@
 """For which locked channel the scheduled events queue, and for how long."""
 
+import pytest
+
 from zzol_relay.outbox.scheduled.busy_channels import BusyChannels
+
+pytestmark = pytest.mark.quick
 
 
 def test_channels_that_stand_still_get_one_brief_turn_in_a_round():

@@ -27,6 +27,8 @@ from zzol_relay.recovery.failover.undone import (
     verdict_of,
 )
 
+pytestmark = pytest.mark.quick
+
 OLD = Identity(deployment="d", server="a:3306", started=1, server_id="1", tables="app.zzol_", address="db")
 REPLICA = replace(OLD, server="b:3306", server_id="2")
 ELSEWHERE = replace(REPLICA, address="other")

@@ -4,6 +4,8 @@ import pytest
 
 from zzol_relay.recovery.moves.redis_choice import Outages, RedisUser, may_take_over
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(
     ("living", "at_once", "when_overdue"),
