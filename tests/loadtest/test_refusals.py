@@ -1,4 +1,4 @@
-"""The report shows a game's refusals apart from its errors, while the JSON output includes both. No server is needed."""
+"""The report shows refusals apart from its errors, while the JSON output includes both. No server is needed."""
 
 import re
 from pathlib import Path

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from zzol_relay.base.batches import batched
 from zzol_relay.loadtest.errors import JoinError, PlanError, UnreachableError
+from zzol_relay.loadtest.game.background import BackgroundErrors
 from zzol_relay.loadtest.game.check import Checked, run_check
 from zzol_relay.loadtest.game.connection import Connection
 from zzol_relay.loadtest.game.departure import Departure
@@ -115,13 +116,14 @@ def _stream_of(channel: str) -> str:
 
 class _GameGroup(PlayerGroup[Compare]):
     def __init__(self, pipe: Pipe, number: int, plan: LoadPlan) -> None:
-        self._shared = Shared(plan.patience, self._on_watch_error, plan.protobuf)
+        self._shared = Shared(plan.patience, self._on_background_error, plan.protobuf)
         super().__init__(pipe, plan, self._shared.meter)
         self._number = number
         self._rooms: list[Room] = []
         self._script: Script | None = None
-        self._watch_error: Broken | None = None
-        """The first error from a ``Player.watch`` callback."""
+        self._background_error: Broken | None = None
+        """The first error from a ``Player.watch`` callback, or from a task or thread that the script started."""
+        self._background: BackgroundErrors | None = None
         self._check: Callable[[], Awaitable[Checked]] | None = None
         if plan.private.game:
             self._shared.connect_hint = "Is --ws-path the path of the game's WebSocket?"
@@ -142,8 +144,8 @@ class _GameGroup(PlayerGroup[Compare]):
         self._shared.connect_hint = _ADDRESS_IS_RIGHT
         if not self._plan.runs_until_recovered:
             self._may_finish.set()
-        if self._watch_error:
-            self._pipe.send(self._watch_error)
+        if self._background_error:
+            self._pipe.send(self._background_error)
         # Reset the counts, so that events delivered while joining can't mask a load that delivers none.
         del self._meter.counts["delivered"]
         del self._meter.counts["errors"]
@@ -153,6 +155,8 @@ class _GameGroup(PlayerGroup[Compare]):
 
     async def _verify(self, command: Compare) -> Verdict:
         findings = await self._catch_up(command)
+        assert self._background
+        self._background.report_unretrieved()
         self._pipe.send(Hidden(findings.hidden))
         if self._check:
             self._pipe.send(await self._check())
@@ -162,36 +166,42 @@ class _GameGroup(PlayerGroup[Compare]):
     async def _leave(self) -> None:
         await asyncio.gather(*(device.close() for room in self._rooms for device in room.devices))
 
-    def _on_watch_error(self, error: BaseException) -> None:
-        """Report the first error from a ``Player.watch`` callback.
+    def _on_background_error(self, error: BaseException) -> None:
+        """Report the first error that the script raises outside ``join`` and ``play``.
 
         An error during the initial joins is held back until the load starts, so that the run still gets a verdict.
         """
         assert self._script
-        if self._watch_error:
+        if self._background_error:
             return
-        self._watch_error = Broken(self._script.traceback(error))
+        self._background_error = Broken(self._script.traceback(error))
         if self._shared.load_has_begun:
-            self._pipe.send(self._watch_error)
+            self._pipe.send(self._background_error)
 
     def _show_warning(
         self, message: Warning | str, category: type[Warning], filename: str, lineno: int, *rest: Any, **more: Any
     ) -> None:
-        """Print a warning, or fail the run if the warning is about an unawaited ``Player`` call.
+        """Print a warning, or fail the run if the warning is about an unawaited ``Player`` call or script function.
 
         An unawaited call sends nothing, so the run would otherwise pass with less load than intended.
         """
         text = warnings.formatwarning(message, category, filename, lineno).rstrip()
-        if re.match(r"coroutine 'Player\.\w+' was never awaited", str(message)):
+        unawaited = re.match(r"coroutine '(.+)' was never awaited", str(message))
+        if unawaited and self._may_send_inputs(unawaited[1]):
             text += "\nPut 'await' before this call."
             self._pipe.send(Broken(text) if self._shared.load_has_begun else PlanError(text))
         else:
             print(text, file=sys.stderr)
 
+    def _may_send_inputs(self, function: str) -> bool:
+        return function.startswith("Player.") or bool(self._script and self._script.defines(function))
+
     async def _join(self) -> None:
         plan = self._plan
         assert plan.script
         script = self._script = Script(plan.script)
+        self._background = BackgroundErrors(script, self._meter, self._on_background_error)
+        self._background.install()
         if plan.private.game and self._number == 0 and (check := script.read_check()):
             self._check = lambda: run_check(script, check, MAX_WAIT_FACTOR * plan.patience)
         numbers = range(self._number, plan.total_rooms, plan.processes)
@@ -275,6 +285,8 @@ class _GameGroup(PlayerGroup[Compare]):
 
     async def _reconnect(self, rooms: Sequence[Room]) -> None:
         """Bring back the disconnected players of rooms that have finished playing."""
+        assert self._background
+        self._background.end_load()
         # Reconnect players whose last input got no reply. Only a new connection shows if the server still admits them.
         for room in rooms:
             for device in room.devices:

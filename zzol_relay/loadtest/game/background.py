@@ -1,0 +1,84 @@
+"""Collect the errors of the tasks, callbacks and threads that a test script starts.
+
+No turn receives these errors. asyncio would log them, but a player process disables logging.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from zzol_relay.hub.wire.codes import RefusedError
+from zzol_relay.loadtest.game.script import Script
+from zzol_relay.loadtest.game.shared import is_refusal
+from zzol_relay.loadtest.meter import Meter
+
+_EXPECTED = (RefusedError, ConnectionError, TimeoutError)
+"""The exceptions that would end only a turn if they escaped from ``play``."""
+
+
+class BackgroundErrors:
+    """Reports background errors like errors in ``play``. ``on_bug`` receives those that must fail the run."""
+
+    def __init__(self, script: Script, meter: Meter, on_bug: Callable[[BaseException], None]) -> None:
+        self._script = script
+        self._meter = meter
+        self._on_bug = on_bug
+        self._loop = asyncio.get_running_loop()
+        self._is_load_over = False
+
+    def install(self) -> None:
+        self._loop.set_exception_handler(self._on_loop_error)
+        threading.excepthook = self._on_thread_error
+
+    def end_load(self) -> None:
+        """Report the errors so far, and ignore expected ones from now on: a task may wait for moves that never come."""
+        self.report_unretrieved()
+        self._is_load_over = True
+
+    def report_unretrieved(self) -> None:
+        """Report the failed tasks and futures whose exception the script hasn't retrieved.
+
+        asyncio reports these only when it deletes them, which never happens if the script keeps a reference. Don't call
+        this during the load, when the script may still await them.
+        """
+        # get_objects() omits frozen objects, which include the tasks that were started in join().
+        gc.unfreeze()
+        futures = [each for each in gc.get_objects() if issubclass(type(each), asyncio.Future)]
+        gc.freeze()
+        for future in futures:
+            # No public API tells whether an exception was retrieved. Without the flag, we see only deleted tasks.
+            if getattr(future, "_log_traceback", False):
+                self._report(future.exception())
+
+    def _on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        self._report_soon(context.get("exception"))
+
+    def _on_thread_error(self, arguments: threading.ExceptHookArgs) -> None:
+        threading.__excepthook__(arguments)
+        # Python treats sys.exit() as a normal end of a thread.
+        if not isinstance(arguments.exc_value, SystemExit):
+            self._report_soon(arguments.exc_value)
+
+    def _report_soon(self, error: BaseException | None) -> None:
+        """Report from the loop, because the caller may be another thread, or the garbage collector in any code."""
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(self._report, error)
+
+    def _report(self, error: BaseException | None) -> None:
+        if error is None or isinstance(error, asyncio.CancelledError) or not self._script.has_caused(error):
+            return
+        while isinstance(error, BaseExceptionGroup):
+            bugs = error.split(_EXPECTED)[1]
+            error = (bugs or error).exceptions[0]
+        if not isinstance(error, _EXPECTED):
+            self._on_bug(error)
+        elif not self._is_load_over:
+            text = f"{self._script.location(error)}, in the background: {str(error) or type(error).__name__}"
+            self._meter.record_error(text, is_refusal=is_refusal(error))
+            # Player has already counted the errors of inputs.
+            self._meter.counts["errors"] += isinstance(error, TimeoutError)
