@@ -8,10 +8,12 @@ import pytest
 
 from tests.loadtest.measurements import plan_with
 from zzol_relay.hub import RefusedError
+from zzol_relay.loadtest.game.player import Device, Player
 from zzol_relay.loadtest.game.result import GameResult
 from zzol_relay.loadtest.game.room import Room
 from zzol_relay.loadtest.game.shared import ServerError, Shared
 from zzol_relay.loadtest.page import render
+from zzol_relay.loadtest.sdk import PlayerError
 from zzol_relay.loadtest.terminal import print_result
 
 pytestmark = pytest.mark.load
@@ -60,3 +62,20 @@ async def test_the_json_output_includes_refusals_in_its_totals(result):
     assert found["steps"]["move"]["failed"] == 5
     assert found["errors"]["players.py:3: not your turn"] == 3
     assert found["inputs"]["refused"] == 5
+
+
+@pytest.mark.parametrize(("code", "kind"), [(100, ServerError), (103, RefusedError)])
+@pytest.mark.parametrize("is_whole_connection", [True, False])
+async def test_an_internal_error_on_entering_is_no_refusal(code, kind, is_whole_connection, monkeypatch):
+    async def connect():
+        if is_whole_connection:
+            device.connection.record_failure(PlayerError("disconnected", code), is_terminal=True)
+        else:
+            device.connection.on_subscription_ended(device.connection._main_channel, code, "no")
+
+    client = Mock(connect=connect, new_subscription=Mock(return_value=AsyncMock()))
+    monkeypatch.setattr("zzol_relay.loadtest.game.connection.new_client", Mock(return_value=client))
+    device = Device("", Mock())
+    with pytest.raises(RefusedError) as raised:
+        await Player(Shared(50, None), device, "ann", 0, {}).enter("room:A")
+    assert type(raised.value) is kind

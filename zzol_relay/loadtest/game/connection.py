@@ -225,7 +225,7 @@ class Connection:
         """Return an exception that explains why the player couldn't connect or subscribe."""
         failure = self._failure
         if failure and self.is_rejected:
-            return RefusedError(f"{failure}. Check the token and the channel.", failure.code)
+            return _rejection(failure)
         advice = self._shared.connect_hint
         if failure and failure.code == ErrorCode.INTERNAL:
             advice = _READ_THE_LOG
@@ -264,7 +264,7 @@ class Connection:
         if channel.membership.segments:
             return channel.snapshot
         if channel.refusal:
-            raise RefusedError(f"{channel.refusal}. Check the token and the channel.", channel.refusal.code)
+            raise _rejection(channel.refusal)
         raise self.explain_absence()
 
     async def _until(self, is_true: Callable[[], bool]) -> None:
@@ -377,6 +377,13 @@ class Connection:
         if channel is not self._main_channel:
             channel.membership.state = "left"
         self._changed.set()
+
+
+def _rejection(failure: PlayerError) -> RefusedError:
+    """Return the exception for a connection or subscription that the server has ended for good."""
+    if failure.code == ErrorCode.INTERNAL:
+        return ServerError(f"{failure}. {_READ_THE_LOG}", failure.code)
+    return RefusedError(f"{failure}. Check the token and the channel.", failure.code)
 
 
 class _SubscriptionEvents(centrifuge.SubscriptionEventHandler):
