@@ -6,7 +6,7 @@ The child sends ``Entered`` messages while the initial rooms join, and then ``RE
 time, after which the child reports a ``Second`` every second. The parent may send ``FINISH`` or ``STOP``. Finally, it
 sends the scenario's verification command, which the child answers with its ``Verdict``.
 
-A room that stops before the end of the load sends ``RoomStopped``, and the parent replies with ``RecordedInRoom``. The
+A room that stops before the end of the load sends ``RoomStopped``, and the parent replies with ``RoomReply``. The
 players disconnect only once they have received everything. Otherwise they stay, and are verified like all the others.
 
 Times come from ``time.monotonic()``, which all processes on a machine share.
@@ -77,11 +77,11 @@ class RoomStopped(NamedTuple):
     channels: Collection[str]
 
 
-class RecordedInRoom(NamedTuple):
-    """The reply to ``RoomStopped``: the room's recorded events so far, in the scenario's own format."""
+class RoomReply(NamedTuple):
+    """The parent's reply to a room. After ``RoomStopped``, it has the recorded events, in the scenario's own format."""
 
     room: int
-    events: Any
+    events: Any = None
 
 
 class Second(NamedTuple):
@@ -147,7 +147,7 @@ class PlayerGroup(abc.ABC, Generic[_Command]):
 
     async def _next_command(self) -> Any:
         """Return the next command for the whole process, and pass on the replies to single rooms meanwhile."""
-        while isinstance(command := await self._commands.get(), RecordedInRoom):
+        while isinstance(command := await self._commands.get(), RoomReply):
             if reply := self._replies.get(command.room):
                 reply.set_result(command.events)
         return command
@@ -155,8 +155,12 @@ class PlayerGroup(abc.ABC, Generic[_Command]):
     async def _recorded_in(self, room: int, channels: Collection[str]) -> Any:
         """Tell the parent that the room has stopped, and return the recorded events that its players must receive."""
         await asyncio.sleep(_IN_FLIGHT_SECONDS)
+        return await self._ask(room, RoomStopped(room, channels))
+
+    async def _ask(self, room: int, message: object) -> Any:
+        """Send a message on behalf of a room, and wait for the parent's ``RoomReply``."""
         reply = self._replies[room] = asyncio.Future()
-        self._pipe.send(RoomStopped(room, channels))
+        self._pipe.send(message)
         return await asyncio.shield(reply)
 
     async def _cancel_departures(self) -> None:

@@ -57,6 +57,8 @@ class Device:
     was_refused: bool = False
     """Whether the game refused an input during this turn, even if the script caught the exception."""
     is_joining: bool = False
+    has_departed: bool = False
+    """Whether the test has disconnected the player for good, because its room stopped before the end of the load."""
     steps_without_input: set[object] = dataclasses.field(default_factory=set)
     """A marker for each open step or turn that hasn't sent anything yet."""
     counted_errors: list[BaseException] = dataclasses.field(default_factory=list)
@@ -185,6 +187,7 @@ class Player:
             RefusedError: The response status is 307, 308, or at least 400. The error's ``code`` is the status.
             ConnectionError: There was no response.
         """
+        self._cancel_if_departed()
         is_move = method.upper() not in _READING_METHODS
         answer = self._device.browser.request(method, path, self.headers, json, form, self._count_redirect)
         return await self._send(answer, is_move=is_move)
@@ -201,6 +204,7 @@ class Player:
         """
         if not isinstance(channel, str) or not isinstance(token, str):
             raise TypeError(f"enter() takes two strings, not {type(channel).__name__} and {type(token).__name__}")
+        self._cancel_if_departed()
         device = self._device
         device.has_waited = True
         if device.connection:
@@ -280,6 +284,7 @@ class Player:
         Args:
             data: The data to pass to the callback.
         """
+        self._cancel_if_departed()
         device = self._device
         if device.connection is None:
             raise RuntimeError(_NOT_ENTERED)
@@ -288,6 +293,7 @@ class Player:
         try:
             await device.connection.send(data)
         except ConnectionError as error:
+            self._cancel_if_departed()
             if self._is_under_load():
                 self._count_error(error)
                 device.last_input_failed = True
@@ -320,7 +326,11 @@ class Player:
             ConnectionError: No matching event arrived, and the player was disconnected or told to reload its state in
                 the meantime.
         """
-        return await self._connection().wait_for(type, where, channel)
+        try:
+            return await self._connection().wait_for(type, where, channel)
+        except (ConnectionError, TimeoutError):
+            self._cancel_if_departed()
+            raise
 
     def watch(self, function: Callable[[Any], object]) -> None:
         """Call a function for every snapshot, event and message that the player receives from now on.
@@ -380,7 +390,13 @@ class Player:
             # pytest.fail() raises a BaseException.
             self._shared.on_watch_error(error)
 
+    def _cancel_if_departed(self) -> None:
+        """End a background task that has outlived its room, so that it adds neither load nor errors."""
+        if self._device.has_departed:
+            raise asyncio.CancelledError
+
     def _connection(self) -> Connection:
+        self._cancel_if_departed()
         self._device.has_waited = True
         if self._device.connection is None:
             raise RuntimeError(_NOT_ENTERED)
@@ -410,6 +426,7 @@ class Player:
             self._count_error(error)
             raise
         except ConnectionError as error:
+            self._cancel_if_departed()
             self._count_error(error)
             self._count_input("uncertain", broke=True, is_move=is_move)
             raise

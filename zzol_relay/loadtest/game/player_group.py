@@ -52,8 +52,9 @@ class Broken(NamedTuple):
 
 
 class ChannelsJoined(NamedTuple):
-    """The channels of a room that has joined during the ramp-up."""
+    """The channels of a room that has joined during the ramp-up. With stages, the parent replies."""
 
+    room: int
     channels: set[str]
 
 
@@ -236,6 +237,9 @@ class _GameGroup(PlayerGroup[Compare]):
         may_finish.set()
         await room.play(end - plan.duration + plan.end_of(room.number), may_finish)
         self._departures.append(background.create_task(self._depart(room)))
+        # Keep the load open even if this was the process's last room, because its end cancels the departures.
+        await asyncio.sleep(end - time.monotonic())
+        await self._may_finish.wait()
 
     async def _depart(self, room: Room) -> None:
         """Disconnect the room's players once they have received everything that was sent to their channels."""
@@ -260,6 +264,8 @@ class _GameGroup(PlayerGroup[Compare]):
                 break
         for departure in departures:
             departure.record()
+        for device in room.devices:
+            device.has_departed = True
         await asyncio.gather(*(device.close() for device in room.devices))
 
     async def _join_under_load(self, room: Room) -> None:
@@ -271,7 +277,12 @@ class _GameGroup(PlayerGroup[Compare]):
             # Don't mistake a bug in the test script for the game's capacity limit.
             raise ScriptError(str(error)) from None
         connections = [device.connection for device in room.devices if device.connection]
-        self._pipe.send(ChannelsJoined({name for each in connections for name in each.begin_load()}))
+        joined = ChannelsJoined(room.number, {name for each in connections for name in each.begin_load()})
+        if self._plan.stages:
+            # Don't play until the parent has marked the outbox, or the first events could pass for part of the join.
+            await self._ask(room.number, joined)
+        else:
+            self._pipe.send(joined)
 
     async def _report_until_done(self, playing: asyncio.Task[None], began: float) -> None:
         is_over = False
@@ -279,14 +290,14 @@ class _GameGroup(PlayerGroup[Compare]):
             await asyncio.wait([playing], timeout=_REPORT_INTERVAL_SECONDS if self._plan.runs_until_recovered else None)
             is_over = playing.done()
             self._report_progress(began)
+        assert self._background
+        self._background.end_load()
         await self._cancel_departures()
         await self._reconnect(self._rooms)
         self._pipe.send(Played(set(self._shared.logs), self._types(), self._streams()))
 
     async def _reconnect(self, rooms: Sequence[Room]) -> None:
         """Bring back the disconnected players of rooms that have finished playing."""
-        assert self._background
-        self._background.end_load()
         # Reconnect players whose last input got no reply. Only a new connection shows if the server still admits them.
         for room in rooms:
             for device in room.devices:

@@ -16,7 +16,7 @@ from zzol_relay.loadtest.game.player_group import Broken, ChannelsJoined, Compar
 from zzol_relay.loadtest.game.result import GameResult
 from zzol_relay.loadtest.game.script import Script
 from zzol_relay.loadtest.plan import LoadPlan, redact_url
-from zzol_relay.loadtest.player_group import DEPARTURE_POLL_SECONDS, MAX_WAIT_FACTOR, RecordedInRoom, RoomStopped
+from zzol_relay.loadtest.player_group import DEPARTURE_POLL_SECONDS, MAX_WAIT_FACTOR, RoomReply, RoomStopped
 from zzol_relay.loadtest.processes import Processes
 from zzol_relay.loadtest.runner import NO_ANSWER, Load, Scenario, Watcher, check_open_files, start_players
 from zzol_relay.loadtest.sql.dead_letters import NewDeadLetters
@@ -131,16 +131,19 @@ class Game(Scenario):
                 return
             published = found.published
         del self._stopped_rooms[stopped.room]
-        load.send_command(RecordedInRoom(stopped.room, published))
+        load.send_command(RoomReply(stopped.room, published))
 
     def on_message(self, load: Load, message: object) -> None:
         match message:
             case Broken() if not self._result.traceback:
                 self._result.traceback = message.traceback
                 load.stop()
-            case ChannelsJoined() if self._outbox:
-                with contextlib.suppress(SQLAlchemyError, RelayError):
-                    self._outbox.begin_load_in(message.channels)
+            case ChannelsJoined():
+                if self._outbox:
+                    with contextlib.suppress(SQLAlchemyError, RelayError):
+                        self._outbox.begin_load_in(message.channels)
+                if self._plan.stages:
+                    load.send_command(RoomReply(message.room))
             case RoomStopped():
                 self._stopped_rooms[message.room] = message
             case Progress():

@@ -8,7 +8,7 @@ import time
 
 from zzol_relay.loadtest.deployment import private_deployment
 from zzol_relay.loadtest.plan import LoadPlan, redact_url
-from zzol_relay.loadtest.player_group import MAX_WAIT_FACTOR, RecordedInRoom, RoomJoined, RoomStopped
+from zzol_relay.loadtest.player_group import MAX_WAIT_FACTOR, RoomJoined, RoomReply, RoomStopped
 from zzol_relay.loadtest.result import Result
 from zzol_relay.loadtest.runner import Load, Scenario, Watcher, check_open_files, start_players
 from zzol_relay.loadtest.tally import Sent
@@ -79,7 +79,7 @@ class Taps(Scenario):
                 continue
             self._stopped_rooms.remove(room)
             recorded = self._writer.sent[room] if self._writer else Sent()
-            load.send_command(RecordedInRoom(room, recorded))
+            load.send_command(RoomReply(room, recorded))
 
     def on_message(self, load: Load, message: object) -> None:
         if self._writer and isinstance(message, RoomJoined):
