@@ -11,6 +11,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from tests.support.databases import ON_ONE_DATABASE
 from zzol_relay import Stream
+from zzol_relay.base.log import Once
 from zzol_relay.outbox import missing_commit
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
@@ -30,7 +31,7 @@ class Move(Base):
 
 @pytest.fixture
 def relay(make_relay, engine, monkeypatch):
-    monkeypatch.setattr(missing_commit, "_warned_types", set())
+    monkeypatch.setattr(missing_commit, "_once", Once())
     Base.metadata.create_all(engine)
     return make_relay(engine, [Stream(name="room")], start=False)
 
@@ -86,7 +87,7 @@ def test_the_warning_names_each_lost_type_once(requests, types, relay, engine, c
 
 
 def test_the_warned_types_are_bounded(relay, engine, caplog, monkeypatch):
-    monkeypatch.setattr(missing_commit, "_MAX_WARNED_TYPES", 1)
+    monkeypatch.setattr(missing_commit, "_once", Once(limit=1))
     request(relay, Session(engine), "commit record other")
     assert caplog.text.count(WARNING) == 1
 

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Mapping, MutableMapping
+import math
+from collections.abc import Hashable, Mapping, MutableMapping
 from typing import Any
 
 _DEFERRED_FIELDS = "_zzol_fields"
@@ -22,6 +23,28 @@ class Message:
 
     def __str__(self) -> str:
         return " ".join([self.text, *(f"{name}={_format(value)}" for name, value in self.fields.items())])
+
+
+class Once:
+    """Remembers which messages have been logged, so that each is logged only once.
+
+    The caller does the logging, which keeps the caller as the record's origin. This class is thread-safe without a
+    lock, which a fork could leave held. A forked process inherits the keys and doesn't repeat its parent's messages.
+
+    Args:
+        limit: Accept no new keys after this many. Set it if the application can generate keys dynamically.
+    """
+
+    def __init__(self, *, limit: float = math.inf) -> None:
+        self._limit = limit
+        self.seen: dict[Hashable, object] = {}
+
+    def is_first(self, key: Hashable = None) -> bool:
+        """Remember ``key`` and return whether it is new. Test this last, after the other conditions for logging."""
+        if len(self.seen) >= self._limit:
+            return False
+        marker = object()
+        return self.seen.setdefault(key, marker) is marker
 
 
 class _Logger(logging.LoggerAdapter[logging.Logger]):

@@ -13,6 +13,7 @@ import typer
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.database.audit import AuditStore
+from zzol_relay.base.log import Once
 from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_note, progress
@@ -44,7 +45,7 @@ class ReplayWaiter:
         self._tracker = JobTracker(database, self.tag, above=above)
         self._timeout = timeout
         self._heartbeat_interval = relay.settings.heartbeat_interval
-        self._reported_consumers: set[str] = set()
+        self._once = Once()
 
     def report(self, moved: int) -> None:
         """Wait for the replay and print the totals. Exit with code 1 if any result is failed, waiting or unknown."""
@@ -74,8 +75,7 @@ class ReplayWaiter:
 
     def _report_stopped_consumers(self) -> None:
         for name in self._tracker.stopped_consumers(self._heartbeat_interval):
-            if name not in self._reported_consumers:
-                self._reported_consumers.add(name)
+            if self._once.is_first(name):
                 print_note(f"no process runs the consumer {name}. Its events wait until you start one.")
 
     def _wait(self, moved: int) -> JobResult:

@@ -20,7 +20,7 @@ from zzol_relay.app import Relay
 from zzol_relay.app.forks import detect_fork
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.base.log import get_logger
+from zzol_relay.base.log import Once, get_logger
 from zzol_relay.base.private_access import call_before_exit, check_exit_hook
 from zzol_relay.flask.contexts import in_app_context
 from zzol_relay.socketio.backlog import without_backlog
@@ -57,7 +57,7 @@ class Lifecycle:
         self._started: dict[int, threading.Event] = {}
         """Events that are set once startup has finished, keyed by PID because a forked child inherits this dict."""
         self._is_exiting = False
-        self._has_warned_of_exit = False
+        self._exit_warning = Once()
 
     def add_listener(self, declared: DeclaredListener) -> None:
         if os.getpid() in self._started:
@@ -92,8 +92,7 @@ class Lifecycle:
         started = self._started.get(os.getpid()) or self._spawn_start()
         # Concurrent requests wait, so that no client joins a room before the subscriptions have begun.
         started.wait(_START_TIMEOUT_SECONDS)
-        if self._is_exiting and not self._has_warned_of_exit:
-            self._has_warned_of_exit = True
+        if self._is_exiting and self._exit_warning.is_first():
             _log.error(
                 "the main thread has ended, so this process runs no relay and no listeners;"
                 " if your server runs in another thread, join() that thread"

@@ -22,7 +22,7 @@ from sqlalchemy.orm import Session
 
 from zzol_relay.base.database.connections.pools import listen_in_use
 from zzol_relay.base.database.sqlalchemy_private import session_binds
-from zzol_relay.base.log import get_logger
+from zzol_relay.base.log import Once, get_logger
 from zzol_relay.outbox.writes import WriteTracker, Written
 
 _log = get_logger("zzol_relay.recorder")
@@ -38,7 +38,7 @@ _MAX_WARNED_TYPES = 1000
 CANCELLATION = "cancel()"
 """Placeholder for the type of a canceled event, which is unknown."""
 
-_warned_types: set[str] = set()
+_once = Once(limit=_MAX_WARNED_TYPES)
 _listening: WeakSet[Dialect] = WeakSet()
 
 
@@ -107,9 +107,8 @@ def _before_statement(cursor: Any, statement: str, *arguments: Any) -> None:
 
 
 def _warn(event_type: str) -> None:
-    if event_type in _warned_types or len(_warned_types) >= _MAX_WARNED_TYPES:
+    if not _once.is_first(event_type):
         return
-    _warned_types.add(event_type)
     _log.warning(
         "a Session was closed with events that it had recorded after its last commit, so they are not sent;"
         " call record() before session.commit(). If the request has failed, as with abort(400), this is harmless",

@@ -11,7 +11,7 @@ import re
 from sqlalchemy.orm import Session
 
 from zzol_relay.base.database.sqlalchemy_private import is_flushing
-from zzol_relay.base.log import get_logger
+from zzol_relay.base.log import Once, get_logger
 
 _log = get_logger("zzol_relay.recorder")
 
@@ -19,7 +19,7 @@ _NONE = re.compile(r"(?<![A-Za-z])None(?![A-Za-z])")
 _MAX_WARNED_TYPES = 1000
 """Stop warning after this many event types, since an application may generate types dynamically."""
 
-_warned_types: set[str] = set()
+_once = Once(limit=_MAX_WARNED_TYPES)
 
 
 def is_made_from_none(name: str) -> bool:
@@ -36,9 +36,8 @@ def warn_of_channel(session: Session, channel: str, event_type: str) -> None:
     """Warn if the channel name seems to contain an unflushed key. Call this before flushing the Session."""
     if not is_made_from_none(channel) or not has_unflushed_objects(session):
         return
-    if event_type in _warned_types or len(_warned_types) >= _MAX_WARNED_TYPES:
+    if not _once.is_first(event_type):
         return
-    _warned_types.add(event_type)
     _log.warning(
         "an event's channel has None in its name, while its Session has unflushed objects. If the name is made from a"
         " generated key or a foreign key, call session.flush() before you read that key",

@@ -20,6 +20,7 @@ from zzol_relay.base.background.tasks import TaskSet
 from zzol_relay.base.config.parsing.values import read
 from zzol_relay.base.database.connections.connection import is_in_memory
 from zzol_relay.base.errors import ConfigurationError, RecordingError, UnknownStreamError
+from zzol_relay.base.log import Once
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.socketio import commands
 from zzol_relay.socketio.backlog import without_backlog
@@ -97,7 +98,7 @@ class AsyncEmitter:
         self._running: AsyncExitStack | None = None
         self._tasks = TaskSet()
         self._local_delivery = AsyncDelivery(server)
-        self._has_warned = False
+        self._once = Once()
         process_of(relay).adapter_streams.add_adapter(stream, self)
 
     @_marking_explicit_none
@@ -200,8 +201,7 @@ class AsyncEmitter:
             record(session)
 
     def _warn_if_not_forwarding(self) -> None:
-        if self._running is None and not self._has_warned and self._server.eio.sockets:
-            self._has_warned = True
+        if self._running is None and self._server.eio.sockets and self._once.is_first():
             log.warning(
                 "this process's Socket.IO clients get no recorded emits; add 'async with emitter:' to its lifespan",
                 extra={"stream": self._stream},

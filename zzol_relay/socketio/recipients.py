@@ -12,13 +12,14 @@ from typing import Any
 from sqlalchemy.orm import Session
 
 from zzol_relay.app.adapters import log
+from zzol_relay.base.log import Once
 from zzol_relay.outbox.unflushed_keys import has_unflushed_objects, is_made_from_none
 from zzol_relay.socketio.commands import Command, Emit
 
 _MAX_WARNED_NAMES = 1000
 """Stop warning after this many event names. This bounds memory if an application generates names dynamically."""
 
-_warned_names: set[str] = set()
+_once = Once(limit=_MAX_WARNED_NAMES)
 
 
 def has_none_as_recipient(options: Mapping[str, Any]) -> bool:
@@ -34,9 +35,8 @@ def has_room_made_from_none(command: Command) -> bool:
 
 
 def warn_if_unflushed(session: Session, name: str) -> None:
-    if name in _warned_names or len(_warned_names) >= _MAX_WARNED_NAMES or not has_unflushed_objects(session):
+    if not has_unflushed_objects(session) or not _once.is_first(name):
         return
-    _warned_names.add(name)
     log.warning(
         "an emitter's recipient is None or has None in its name, while the Session has unflushed objects. The wrong"
         " clients, or all, may get the event. If the recipient is a generated key or a foreign key, call"

@@ -17,7 +17,7 @@ from zzol_relay.app import Relay
 from zzol_relay.app.adapters import DEFAULT_KEY
 from zzol_relay.base.errors import InvalidEventError
 from zzol_relay.base.events.event import Event
-from zzol_relay.base.log import get_logger
+from zzol_relay.base.log import Once, get_logger
 from zzol_relay.outbox.sessions import call_at_end
 from zzol_relay.socketio.commands import Command
 from zzol_relay.socketio.local_delivery import Prepare
@@ -30,7 +30,7 @@ _log = get_logger("zzol_relay.adapter")
 _MAX_WARNED_NAMES = 1000
 """Stop warning after this many event names. This bounds memory if an application generates names dynamically."""
 
-_warned_names: set[str] = set()
+_once = Once(limit=_MAX_WARNED_NAMES)
 
 
 def record_command(
@@ -69,9 +69,8 @@ def _at_end(name: str, deliver: Callable[[], object] | None, committed: bool) ->
 
 
 def _warn(name: str) -> None:
-    if name in _warned_names or len(_warned_names) >= _MAX_WARNED_NAMES:
+    if not _once.is_first(name):
         return
-    _warned_names.add(name)
     _log.warning(
         "a Session was closed without a commit, so its emit is not sent; call the emitter before session.commit(),"
         " or keep Socket.IO's own call if nothing is saved. If the request has failed, this is harmless",

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from zzol_relay.base.errors import InvalidEventError, PayloadTooLargeError
 from zzol_relay.base.events.data import EncodedData, decode_data, encode_data
-from zzol_relay.base.log import get_logger
+from zzol_relay.base.log import Once, get_logger
 from zzol_relay.typed import row_warnings
 from zzol_relay.typed.conversion import Conversion
 from zzol_relay.typed.data_type import DataType
@@ -82,7 +82,7 @@ class TypeWriter:
         self._data_type = data_type
         self._shapes = data_type.shapes
         self._may_mask = may_mask(data_type)
-        self._warned: dict[object, object] = {}
+        self._once = Once()
         self._large_events = itertools.count()
 
     def warn_of_model(self) -> None:
@@ -407,7 +407,7 @@ class TypeWriter:
         if built is not None:
             changes = itertools.chain(changes_without_masks(built, read, self._shapes), changes)
         for change in changes:
-            if self._is_first((change.model, change.field)):
+            if self._once.is_first((change.model, change.field)):
                 _log.warning(
                     "a field has a different value when the event is read back, or it exposes a secret or a whole"
                     " database row to readers",
@@ -415,7 +415,7 @@ class TypeWriter:
                 )
 
     def _warn_of_unreadable(self, keys: Collection[Key]) -> None:
-        if self._is_first("unreadable"):
+        if self._once.is_first("unreadable"):
             _log.warning(
                 "typed handlers cannot read an event: a validator builds a class that is not declared, and its fields"
                 ' were removed. To send them, declare that class, or give the declared model extra="allow"',
@@ -423,7 +423,7 @@ class TypeWriter:
             )
 
     def _warn_of_withheld(self, keys: Collection[Key]) -> None:
-        if self._is_first("withheld"):
+        if self._once.is_first("withheld"):
             _log.warning(
                 "typed handlers cannot read an event: its model needs fields that were removed, because they are"
                 " excluded or belong to a subclass. Give these fields a default",
@@ -432,11 +432,11 @@ class TypeWriter:
 
     def _warn_of_fields(self, warn: row_warnings.Warn, fields: Iterable[Key], **details: str) -> None:
         for model, field in fields:
-            if self._is_first((warn, model, field)):
+            if self._once.is_first((warn, model, field)):
                 warn(self._where | {"field": f"{model}.{field}"} | details)
 
     def _warn_of_keys(self, pruning: Pruning) -> None:
-        if pruning.removed and self._is_first("removed"):
+        if pruning.removed and self._once.is_first("removed"):
             _log.warning(
                 "keys that the declared model does not have were removed from an event. To send them, add them to the"
                 ' model, or give it extra="allow". To end this warning, pass the declared model as the data',
@@ -447,7 +447,7 @@ class TypeWriter:
         new = [
             key
             for key in pruning.kept_undeclared
-            if len(self._warned) < _MAX_WARNED_KEYS and self._is_first(("sent", key))
+            if len(self._once.seen) < _MAX_WARNED_KEYS and self._once.is_first(("sent", key))
         ]
         if new:
             _log.warning(
@@ -455,11 +455,6 @@ class TypeWriter:
                 ' that is meant, add them to the model. Otherwise give it extra="forbid", or pass it as the data',
                 extra=self._where | {"keys": _listed(new)},
             )
-
-    def _is_first(self, warning: object) -> bool:
-        """Mark a warning as logged and return whether it is new. Uses no lock, because a fork could leave one held."""
-        mine = object()
-        return self._warned.setdefault(warning, mine) is mine
 
 
 def _listed(keys: Collection[Key]) -> str:

@@ -13,7 +13,7 @@ from typing import Any, TypeGuard
 
 from zzol_relay.base.errors import InvalidEventError, RelayError
 from zzol_relay.base.events.event import MAX_TYPE, validate_name
-from zzol_relay.base.log import get_logger
+from zzol_relay.base.log import Once, get_logger
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.redis.group import NewerVersion, Received
 
@@ -29,7 +29,7 @@ class ResultCheck:
 
     def __init__(self, consumer: Consumer) -> None:
         self._consumer = consumer
-        self._warned_of: set[str] = set()
+        self._once = Once()
 
     def check(self, result: object) -> None:
         if result is None:
@@ -41,7 +41,7 @@ class ResultCheck:
             self._check_coroutine(result)
         elif _is_unstarted_generator(result):
             self._check_generator(result)
-        elif _is_unfinished(result) and self._is_first("result"):
+        elif _is_unfinished(result) and self._once.is_first("result"):
             _log.warning(
                 "a handler returned a task or a future that is not done, and its events count as applied even if"
                 " that fails; wait for it in the handler",
@@ -61,7 +61,7 @@ class ResultCheck:
         if is_own:
             coroutine.close()
             raise RelayError("a decorator does not await the handler, so its code never runs; write 'return await'")
-        if self._is_first("coroutine"):
+        if self._once.is_first("coroutine"):
             _log.warning(
                 "a handler returned a coroutine, which nothing awaits, and its events count as applied;"
                 " write 'return await' in the handler and in its decorators",
@@ -73,18 +73,12 @@ class ResultCheck:
         is_expression = generator.__name__ == "<genexpr>"
         if _yields(self._consumer.handler) and not is_expression:
             raise RelayError("the handler must not yield, or its code never runs; remove yield and any @contextmanager")
-        if self._is_first("generator"):
+        if self._once.is_first("generator"):
             _log.warning(
                 "a handler returned a generator, which nothing runs, and its events count as applied;"
                 " do the work in the handler, and return nothing",
                 extra={"consumer": self._consumer.name, "generator": generator.__qualname__},
             )
-
-    def _is_first(self, kind: str) -> bool:
-        """Return True only the first time ``kind`` is seen, so that each warning is logged once."""
-        is_first = kind not in self._warned_of
-        self._warned_of.add(kind)
-        return is_first
 
 
 class SkippedVersions:
@@ -117,13 +111,12 @@ class UndeclaredTypes:
 
     def __init__(self, consumer: Consumer) -> None:
         self._consumer = consumer
-        self._warned_of: set[str] = set()
+        self._once = Once()
 
     def warn(self, received: Received) -> None:
         entry = received.entry
-        if entry is None or entry.type in self._warned_of:
+        if entry is None or not self._once.is_first(entry.type):
             return
-        self._warned_of.add(entry.type)
         _log.warning(
             "a consumer skips events because its upcast returns a type that is not in its types;"
             " to handle them, list both the old and the new type",

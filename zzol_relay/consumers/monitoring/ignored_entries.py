@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 
 from zzol_relay.base.events.entry_ids import entry_order
-from zzol_relay.base.log import get_logger
+from zzol_relay.base.log import Once, get_logger
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.redis.group import Received
 
@@ -56,7 +56,7 @@ class IgnoredEntries:
     def __init__(self) -> None:
         self._windows: defaultdict[str, _Window] = defaultdict(_Window)
         self._mostly_ignored: dict[str, bool] = {}
-        self._has_warned = False
+        self._once = Once()
 
     def is_mostly_ignored(self, key: str) -> bool:
         """Return whether the shard's last complete window was busy and mostly ignored. Thread-safe."""
@@ -74,8 +74,7 @@ class IgnoredEntries:
     def _end_window(self, consumer: Consumer, key: str) -> None:
         window = self._windows.pop(key)
         self._mostly_ignored[key] = window.is_busy_and_mostly_ignored()
-        if self._mostly_ignored[key] and not self._has_warned:
-            self._has_warned = True
+        if self._mostly_ignored[key] and self._once.is_first():
             _log.warning(
                 "a consumer ignores most entries of a busy stream, and one failing event would keep all later entries"
                 " of its shard in Redis; move frequent direct events to a separate stream with a short retention and"

@@ -26,7 +26,7 @@ from zzol_relay.base.config.parsing.key_forms import key_forms
 from zzol_relay.base.early.lazy_adapters import load, with_old_names
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.pydantic_models import encode_model
-from zzol_relay.base.log import get_logger
+from zzol_relay.base.log import Once, get_logger
 from zzol_relay.base.pyjwt_versions import signing_key, verifying_key
 from zzol_relay.hub.auth.jwks import KeySet
 from zzol_relay.hub.auth.public_keys import ALGORITHMS
@@ -259,7 +259,7 @@ class Tokens:
         self._leeway = leeway
         self._subscriptions = subscriptions
         self._key_set = KeySet(jwks_url) if jwks_url else None
-        self._has_warned_of_audience = False
+        self._audience_warning = Once()
 
     # old_names.attach() wraps issue() to route legacy calls to compat.hub.tokens.issue.
     def issue(
@@ -345,8 +345,7 @@ class Tokens:
         return grant
 
     def _warn_of_audience(self, audience: object) -> None:
-        if not self._has_warned_of_audience:
-            self._has_warned_of_audience = True
+        if self._audience_warning.is_first():
             about = {"aud": str(audience)[:200], "fix": _SET_THE_AUDIENCE}
             _log.warning("accepted a token without checking its aud; it may be meant for another service", extra=about)
 

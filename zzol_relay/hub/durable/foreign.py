@@ -6,7 +6,7 @@ import asyncio
 from collections import OrderedDict
 
 from zzol_relay.base.events.event import MAX_SEQUENCE
-from zzol_relay.base.log import get_logger
+from zzol_relay.base.log import Once, get_logger
 from zzol_relay.hub.durable.log_reader import LogReader
 from zzol_relay.hub.durable.room import DurableRoom
 from zzol_relay.hub.wire.codes import try_again
@@ -29,7 +29,7 @@ class ForeignChannels:
         self._reader = reader
         self._source = source
         self._epochs: OrderedDict[str, str] = OrderedDict()
-        self._logged: set[str] = set()
+        self._once = Once()
 
     def mark_if_foreign(self, room: DurableRoom) -> None:
         """Mark a room's channel as foreign if its events came from a different ``source``.
@@ -42,9 +42,8 @@ class ForeignChannels:
         if len(self._epochs) > _MAX_CACHED_CHANNELS:
             self._epochs.popitem(last=False)
         stream = room.shard.stream
-        if stream not in self._logged:
-            self._logged.add(stream)
-            fix = "send its clients to a hub of that database, or make the stream ordinary with durable=False"
+        if self._once.is_first(stream):
+            fix = "send its clients to a hub of that database, or make the stream non-durable with durable=False"
             _log.error(
                 "another database records a channel of a durable stream, so this hub refuses the channel",
                 extra={"stream": stream, "source": room.source, "fix": fix},
