@@ -1,5 +1,9 @@
 """``--stage``: the rooms' lifetimes, the refused options, and the figures and thresholds of each stage."""
 
+import asyncio
+import dataclasses
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 
 from tests.loadtest.measurements import meter_with, plan_with
@@ -9,6 +13,8 @@ from zzol_relay.loadtest.game.shared import Turn
 from zzol_relay.loadtest.page import render
 from zzol_relay.loadtest.result import Result
 from zzol_relay.loadtest.stages import parse_stages
+from zzol_relay.loadtest.tally import Sent
+from zzol_relay.loadtest.taps.player_group import LoadOver, _TapGroup
 from zzol_relay.loadtest.terminal import print_result
 
 pytestmark = pytest.mark.load
@@ -97,3 +103,22 @@ def test_only_the_rooms_that_play_until_the_end_must_show_a_recovery():
     assert not result.works_again()
     result.last_successes = {0: 10.0, 1: 10.0}
     assert result.works_again()
+
+
+async def test_built_in_players_wait_for_the_last_event_and_leaving_excuses_no_earlier_one():
+    plan = dataclasses.replace(staged("1s:1 1s:0 1s:1"), targets=("ws://127.0.0.1:1/ws",), players=1, publishers=0)
+    group = _TapGroup(Mock(), 0, plan)
+    (player,) = group._rooms[0]
+    player.inside.set()
+    player.leave = AsyncMock(side_effect=player.inside.clear)
+    recorded = Sent()
+    recorded.acknowledged.extend(recorded.begin(0.0) for _ in range(3))
+    group._recorded_in = AsyncMock(return_value=recorded)
+    player.received[-1].add(0)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(group._depart(0), 1)
+    player.received[-1].add(2)
+    await group._depart(0)
+    player.leave.assert_awaited_once()
+    counts = group._verdict(LoadOver({0: recorded}, (), None)).counts
+    assert (counts["lost"], counts["stranded"]) == (1, 0)

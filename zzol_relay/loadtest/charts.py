@@ -85,7 +85,8 @@ def line_chart(
     show_dots = options.pop("show_dots", False)
     xs = [*marks[1], *(x for points in lines.values() for x, _ in points)]
     placed = _place(labels, xs)
-    rows = len({label.row for label in placed})
+    label_rows = len({label.row for label in placed})
+    rows = label_rows + bool(bands)
     if rows:
         options["height"] += rows * _ROW
         options["margin_top"] = _MARGIN + rows * _ROW
@@ -102,7 +103,7 @@ def line_chart(
         vertical = [point for x in times for point in ((x, low), (x, high), (x, None))]
         plot.add(name, vertical, stroke_style={"width": 1.2, "dasharray": "4,3"}, allow_interruptions=True)
     plot.add_xml_filter(lambda root: _add_labels(root, plot, placed, colors[-1]))
-    plot.add_xml_filter(lambda root: _add_bands(root, plot, bands, text))
+    plot.add_xml_filter(lambda root: _add_bands(root, plot, bands, text, row=label_rows))
     plot.add_xml_filter(_remove_scripts)
     return str(plot.render(is_unicode=True))
 
@@ -197,16 +198,19 @@ def _add_labels(root: Any, plot: Any, labels: Sequence[_Label], color: str) -> A
     return root
 
 
-def _add_bands(root: Any, plot: Any, bands: Sequence[tuple[str, float, float]], color: str) -> Any:
-    """Shade every other band, and name each band at the top of the plot."""
+def _add_bands(root: Any, plot: Any, bands: Sequence[tuple[str, float, float]], color: str, *, row: int) -> Any:
+    """Shade every other band, and name each band in this row of labels above the plot."""
     for index, (name, start, end) in enumerate(bands):
         left = plot.view.x(start)
         width = plot.view.x(end) - left
         if index % 2:
+            top = -(row + 1) * _ROW
+            size = {"width": width, "height": plot.view.height - top}
             style = f"fill: {color}; fill-opacity: .12"
-            plot.svg.node(plot.nodes["plot"], "rect", style=style, x=left, y=0, width=width, height=plot.view.height)
+            plot.svg.node(plot.nodes["plot"], "rect", style=style, x=left, y=top, **size)
         style = f"fill: {color}; font-size: 12px; text-anchor: middle"
-        node = plot.svg.node(plot.nodes["plot"], "text", class_="band", style=style, x=left + width / 2, y=18)
+        place = {"x": left + width / 2, "y": -3 - row * _ROW}
+        node = plot.svg.node(plot.nodes["plot"], "text", class_="band", style=style, **place)
         # In a narrow band, "stage 3" becomes "3".
         has_room = len(name) * _LETTER < width
         node.text = name if has_room else name.rpartition(" ")[2]
