@@ -1,5 +1,5 @@
 # The hooks use the same Ruff as "make lint", which installs it, and the same files (CODE in the Makefile).
-files: ^((zzol_relay|game_server|loadtest|migrations|docs/examples/arena|tests)/|hatch_build\.py$)
+files: ^((zzol_relay|game_server|loadtest|migrations|docs/examples/arena|docs/generators|tests)/|hatch_build\.py$)
 repos:
   - repo: local
     hooks:

@@ -53,11 +53,11 @@ ASYNCMY_3 := asyncmy==0.3.0
 CHECK_WHEN_IDLE := nice -n 19 $(MAKE) --no-print-directory check
 BENCH_ARGS ?= --quick
 
-# mypy checks the source. ruff checks the tests too.
+# mypy checks the source. ruff also checks the tests and the generators of the reference pages.
 SOURCE := zzol_relay game_server loadtest migrations hatch_build.py
 # The arena's files import each other as top-level modules, so mypy checks it in a run of its own.
 ARENA := docs/examples/arena
-CODE := $(SOURCE) $(ARENA) tests
+CODE := $(SOURCE) $(ARENA) docs/generators tests
 SCRIPTS := .ci/run $(shell find $(CODE) docs -name '*.sh')
 
 .PHONY: help

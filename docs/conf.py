@@ -13,7 +13,7 @@ project_copyright = "zzol_relay contributors, MIT license"
 release = zzol_relay.__version__
 
 extensions = ["myst_parser"]
-exclude_patterns = ["**/node_modules"]
+exclude_patterns = ["**/node_modules", "generators"]
 # For code with "…" in it, and Redis commands. Sphinx 8 misspells the name.
 suppress_warnings = ["misc.highlighting_failure", "misc.higlighting_failure"]
 myst_heading_anchors = 4

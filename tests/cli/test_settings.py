@@ -4,8 +4,8 @@ import socket
 
 import pytest
 
+from docs.generators.settings_page import PATH, markdown
 from tests.support.cli import run_cli
-from tests.support.settings_page import PATH, markdown
 from tests.support.waiting import wait_until
 from zzol_relay import Relay, Settings, Stream
 from zzol_relay.app.internals import process_of
@@ -13,7 +13,7 @@ from zzol_relay.base.effective_settings.sql import SettingsStore
 
 
 def test_docs_settings_md_is_up_to_date():
-    assert PATH.read_text(encoding="utf-8") == markdown(), "run: python -m tests.support.settings_page"
+    assert PATH.read_text(encoding="utf-8") == markdown(), "run: python -m docs.generators.settings_page"
 
 
 def test_current_values_and_their_sources_are_shown(tmp_path):

@@ -8,10 +8,10 @@ import re
 
 import pytest
 
+from docs.generators.api_docstrings import parse
+from docs.generators.api_pages import FOLDER, documented_methods, pages
+from docs.generators.api_source import exported
 from tests.support import surface
-from tests.support.api_docstrings import parse
-from tests.support.api_pages import FOLDER, documented_methods, pages
-from tests.support.api_source import exported
 from zzol_relay import Relay
 
 pytestmark = pytest.mark.docs
@@ -21,7 +21,7 @@ def test_the_pages_are_up_to_date():
     saved = {path.name: path.read_text(encoding="utf-8") for path in FOLDER.glob("*.md") if path.name != "index.md"}
     made = pages()
     outdated = sorted(name for name in saved | made if saved.get(name) != made.get(name))
-    assert not outdated, "run: python -m tests.support.api_pages"
+    assert not outdated, "run: python -m docs.generators.api_pages"
 
 
 def test_every_public_name_has_its_heading():

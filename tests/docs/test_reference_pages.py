@@ -5,7 +5,7 @@ import re
 import pytest
 import typer.main
 
-from tests.support import reference_pages
+from docs.generators import reference_pages
 from tests.support.pages import Page
 from zzol_relay.cli.program import app
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.docs
 
 def test_the_pages_are_up_to_date():
     outdated = [path.name for path, text in reference_pages.pages().items() if path.read_text(encoding="utf-8") != text]
-    assert not outdated, "run: python -m tests.support.reference_pages"
+    assert not outdated, "run: python -m docs.generators.reference_pages"
 
 
 def visible_commands(command, path=""):
@@ -70,7 +70,7 @@ def test_only_the_metrics_of_the_whole_deployment_are_marked_as_shared():
 
 def test_only_the_text_between_the_comments_is_replaced(tmp_path):
     page = tmp_path / "page.md"
-    text = "Before.\n<!-- Made by tests/support/reference_pages.py: codes -->\n\n{}\n\n<!-- End -->\nAfter.\n"
+    text = "Before.\n<!-- Made by docs/generators/reference_pages.py: codes -->\n\n{}\n\n<!-- End -->\nAfter.\n"
     page.write_text(text.format("old"), encoding="utf-8")
     assert reference_pages.filled_in(page, {"codes": "new\n"}) == text.format("new")
     with pytest.raises(AssertionError, match="needs one place"):

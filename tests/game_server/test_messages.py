@@ -2,10 +2,10 @@
 
 import pytest
 
+from docs.generators.protocol_page import render
 from game_server.messages import ERRORS, decode
 from game_server.rules.refusals import Refusal
 from tests.support.processes import ROOT
-from tests.support.protocol_page import render
 from zzol_relay.hub import RefusedError
 
 pytestmark = pytest.mark.integration
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.integration
 
 def test_docs_protocol_md_is_up_to_date():
     page = (ROOT / "game_server" / "PROTOCOL.md").read_text(encoding="utf-8")
-    assert page == render(), "python -m tests.support.protocol_page > game_server/PROTOCOL.md"
+    assert page == render(), "python -m docs.generators.protocol_page > game_server/PROTOCOL.md"
 
 
 def test_every_refusal_of_the_rules_has_an_error_message():

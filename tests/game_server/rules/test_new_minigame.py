@@ -33,7 +33,7 @@ class GuessingGame(CardGame):
 
 EVENING = """
 from game_server.messages import decode
-from tests.support.protocol_page import render
+from docs.generators.protocol_page import render
 from game_server.rules.state import Status
 from tests.support.rooms import from_snapshot, started
 

@@ -1,4 +1,4 @@
-"""Makes docs/reference/settings.md from the code: ``python -m tests.support.settings_page``."""
+"""Makes docs/reference/settings.md from the code: ``python -m docs.generators.settings_page``."""
 
 import ast
 import dataclasses
@@ -9,7 +9,7 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from tests.support.processes import ROOT
+from docs.generators.api_source import ROOT
 from zzol_relay.base.config.settings import DEFAULT_WAKE_INTERVAL, Settings
 from zzol_relay.hub import Limits
 from zzol_relay.server.config import ServerLimits
@@ -18,7 +18,7 @@ PATH = ROOT / "docs/reference/settings.md"
 
 _PAGE = """# Settings
 
-<!-- Made by tests/support/settings_page.py. Change that file, or the docstrings of Settings and Limits. -->
+<!-- Made by docs/generators/settings_page.py. Change that file, or the docstrings of Settings and Limits. -->
 
 ## Where a setting comes from
 

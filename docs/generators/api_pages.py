@@ -1,4 +1,4 @@
-"""Makes the pages of docs/api from the signatures and docstrings: ``python -m tests.support.api_pages``.
+"""Makes the pages of docs/api from the signatures and docstrings: ``python -m docs.generators.api_pages``.
 
 Sphinx's autodoc would leave only directives in these files, and they must be readable in the repository too. The
 docstrings have the Google style, which editors and Sphinx's Napoleon also read.
@@ -10,13 +10,13 @@ import re
 import textwrap
 from collections.abc import Sequence
 
-from tests.support.api_docstrings import Item, parse
-from tests.support.api_source import ROOT, Definition, bases, exported, find, members
+from docs.generators.api_docstrings import Item, parse
+from docs.generators.api_source import ROOT, Definition, bases, exported, find, members
 from tests.support.surface import MODULES, ONLY_RETURNED
 
 FOLDER = ROOT / "docs" / "api"
 
-_NOTICE = "<!-- Made by python -m tests.support.api_pages. Change the docstrings, and run it again. -->"
+_NOTICE = "<!-- Made by python -m docs.generators.api_pages. Change the docstrings, and run it again. -->"
 _TELEMETRY = "zzol_relay.telemetry"
 _WIDTH = 100
 

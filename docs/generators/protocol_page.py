@@ -1,4 +1,4 @@
-"""Writes the page of the game's protocol: ``python -m tests.support.protocol_page > game_server/PROTOCOL.md``."""
+"""Writes the page of the game's protocol: ``python -m docs.generators.protocol_page > game_server/PROTOCOL.md``."""
 
 from __future__ import annotations
 

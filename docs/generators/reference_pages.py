@@ -1,4 +1,4 @@
-"""Makes the reference of commands, metrics and error codes from the code: ``python -m tests.support.reference_pages``.
+"""Makes the reference of commands, metrics and error codes from the code: ``python -m docs.generators.reference_pages``.
 
 commands.md is made as a whole. The other pages are written by hand, except for the tables between two comments.
 """
@@ -16,7 +16,7 @@ import msgspec
 import typer.main
 from typer.models import ArgumentInfo
 
-from tests.support.api_source import ROOT, find, members
+from docs.generators.api_source import ROOT, find, members
 from zzol_relay.base.config.settings import _SERVER_VARIABLES, Settings
 from zzol_relay.cli.program import _SECTIONS, app
 from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, UnsubscribeCode
@@ -25,14 +25,14 @@ from zzol_relay.metrics.families import METRICS, Metric
 
 FOLDER = ROOT / "docs" / "reference"
 
-_BLOCK = re.compile(r"(?ms)(^<!-- Made by tests/support/reference_pages\.py: ([\w ]+) -->\n).*?(^<!-- End -->)")
+_BLOCK = re.compile(r"(?ms)(^<!-- Made by docs/generators/reference_pages\.py: ([\w ]+) -->\n).*?(^<!-- End -->)")
 
 _Row = tuple[str, str, str]
 """The name of a parameter, its default and its meaning."""
 
 _COMMANDS = """# Commands and options
 
-<!-- Made by python -m tests.support.reference_pages. Change the help texts in zzol_relay/cli, and run it again. -->
+<!-- Made by python -m docs.generators.reference_pages. Change the help texts in zzol_relay/cli, and run it again. -->
 
 This page lists every command, argument and option of `zzol-relay`. Each command also has `-h` and `--help`, which show
 the same text. [The command line](cli.md) has examples, explains the output, and lists the
