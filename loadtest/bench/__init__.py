@@ -4,8 +4,8 @@ Terms used in this package:
 
 - A *variant* is one of the implementations or configurations that a benchmark compares.
 - A *round* measures each variant once. Variants usually alternate, so that changes in machine load affect them equally.
-- A *figure* is a numeric result, and an *aim* is a figure with a regression threshold.
-- A *floor* is a baseline: a minimal implementation of the same work without the library.
+- A *figure* is a numeric result, and a *target* is a figure with a regression threshold.
+- A *baseline* is a minimal implementation of the same work without the library.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from loadtest.bench import (
     contention,
     dashboard,
     drain,
+    end_to_end,
     fanout,
     game,
     idle,
@@ -32,7 +33,6 @@ from loadtest.bench import (
     shards,
     slow,
     taps,
-    whole_way,
     writers,
 )
 from loadtest.bench.benchmark import Benchmark
@@ -61,7 +61,7 @@ _MODULES = (
     shards,
     slow,
     dashboard,
-    whole_way,
+    end_to_end,
     capacity,
 )
 

@@ -25,7 +25,7 @@ from sqlalchemy import make_url, text
 
 from loadtest.bench.adapters_process import Received, Sent, serve
 from loadtest.bench.adapters_setup import Load, Setup
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.bench.probes import TIMEOUT, cpu_seconds_of
 from loadtest.harness.measuring import interleave, median_ratio, percentile
 from loadtest.harness.network import delayed
@@ -176,10 +176,10 @@ def _run(services: Services, options: Options) -> Results:
             **{package: version(package) for package in ("channels_redis", "Flask-SocketIO", "python-socketio")},
         },
         variants={name: _summary(taken, name) for name in taken},
-        aims={
-            "lost_or_repeated": Aim(runner.lost_or_repeated, "at most", 0),
+        targets={
+            "lost_or_repeated": Target(runner.lost_or_repeated, "at most", 0),
             # If the cost is linear, this ratio is below 1, because more sockets share the fixed cost of a send.
-            "cpu_per_socket_2000_to_100": Aim(growth, "at most", 1.0),
+            "cpu_per_socket_2000_to_100": Target(growth, "at most", 1.0),
         },
     )
 

@@ -1,4 +1,4 @@
-"""Compare a room's cost on the manual's game loop with its cost on a minimal Python server, called the floor.
+"""Compare a room's cost on the manual's game loop with its cost on a minimal Python server, the baseline.
 
 All ratios compare CPU time per room and tick.
 
@@ -18,22 +18,22 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from loadtest.bench.arena_testbed import FLOOR, FULL, QUICK, UVICORN, WEBSOCKETS, compare
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.arena_testbed import BASELINE, FULL, QUICK, UVICORN, WEBSOCKETS, compare
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.bench.tap_testbed import medians, ratio
 from loadtest.harness.servers import Services
 
 __all__ = ["BENCHMARK"]
 
 _VARIANTS = {
-    "floor": FLOOR,
+    "baseline": BASELINE,
     "websockets": WEBSOCKETS,
     "uvicorn": UVICORN,
     "two_processes": replace(WEBSOCKETS, processes=2),
     "many_rooms": replace(WEBSOCKETS, scale=10),
 }
 _CPU_BOUNDS = (
-    ("websockets", "floor", 2.0),
+    ("websockets", "baseline", 2.0),
     ("uvicorn", "websockets", 2.0),
     ("two_processes", "websockets", 2.4),
     ("many_rooms", "websockets", 1.4),
@@ -45,14 +45,14 @@ def _run(services: Services, options: Options) -> Results:
     plan = plan._replace(rounds=options.rounds or plan.rounds, seconds=options.seconds or plan.seconds)
     results = compare(services, _VARIANTS, plan)
     variants = {name: medians(rounds) for name, rounds in results.items()}
-    aims = {}
+    targets = {}
     for name, baseline, bound in _CPU_BOUNDS:
         found = ratio(results[name], results[baseline], "cpu_us_per_tick")
         variants[name][f"cpu_to_{baseline}"] = found
-        aims[f"{name}.cpu_to_{baseline}"] = Aim(found, "at most", bound)
+        targets[f"{name}.cpu_to_{baseline}"] = Target(found, "at most", bound)
     for figure in ("frames_percent", "inputs_percent"):
-        aims[figure] = Aim(min(each[figure] for each in variants.values()), "at least", 95)
-    return Results(settings=plan._asdict(), variants=variants, aims=aims)
+        targets[figure] = Target(min(each[figure] for each in variants.values()), "at least", 95)
+    return Results(settings=plan._asdict(), variants=variants, targets=targets)
 
 
 BENCHMARK = Benchmark(
@@ -60,7 +60,7 @@ BENCHMARK = Benchmark(
     "what a room of an action game costs",
     _run,
     {
-        "floor": "a minimal Python server",
+        "baseline": "a minimal Python server",
         "websockets": "the manual's game loop",
         "uvicorn": "the same with FastAPI",
         "two_processes": "each has half of a room's players",

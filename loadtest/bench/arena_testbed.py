@@ -31,7 +31,7 @@ from loadtest.harness.servers import Services
 from zzol_relay import migrate
 from zzol_relay.embedded import free_port
 
-__all__ = ["FLOOR", "FULL", "QUICK", "UVICORN", "WEBSOCKETS", "Plan", "Variant", "compare", "player_figures"]
+__all__ = ["BASELINE", "FULL", "QUICK", "UVICORN", "WEBSOCKETS", "Plan", "Variant", "compare", "player_figures"]
 
 _JOIN_TIMEOUT_SECONDS = 25.0
 _LAST_FRAME_TIMEOUT_SECONDS = 5.0
@@ -69,7 +69,7 @@ class Variant:
     """A server with a JIT is warmed up once and reused, so it must close empty rooms. Others restart every round."""
 
 
-FLOOR = Variant((sys.executable, "-m", "loadtest.arena.floor"), Player)
+BASELINE = Variant((sys.executable, "-m", "loadtest.arena.baseline"), Player)
 WEBSOCKETS = Variant((sys.executable, "-m", "loadtest.arena.relay", "websockets"), HubPlayer)
 UVICORN = Variant((sys.executable, "-m", "loadtest.arena.relay", "uvicorn"), HubPlayer)
 

@@ -11,7 +11,7 @@ from rich.table import Table
 from loadtest.harness.servers import Services
 from zzol_relay.loadtest.machine import machine_line
 
-__all__ = ["Aim", "Benchmark", "Options", "Report", "Results", "overview"]
+__all__ = ["Benchmark", "Options", "Report", "Results", "Target", "overview"]
 
 _T = TypeVar("_T")
 _MAX_COLUMNS = 8
@@ -38,7 +38,7 @@ class Options:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Aim:
+class Target:
     """A measured value and its regression threshold, ``bound``.
 
     Choose a bound that the current code meets comfortably. Where possible, measure relative to a baseline from the same
@@ -66,13 +66,13 @@ class Aim:
 class Results:
     """The results of a benchmark.
 
-    ``variants`` holds each variant's figures. ``aims``, ``figures`` and ``names`` (non-numeric results) apply to the
+    ``variants`` holds each variant's figures. ``targets``, ``figures`` and ``names`` (non-numeric results) apply to the
     benchmark as a whole. ``settings`` records the parameters of the run.
     """
 
     settings: Mapping[str, Any]
     variants: Mapping[str, Mapping[str, float]]
-    aims: Mapping[str, Aim]
+    targets: Mapping[str, Target]
     figures: Mapping[str, float] = dataclasses.field(default_factory=dict)
     names: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
@@ -111,14 +111,17 @@ class Report:
     versions: Mapping[str, str]
 
     def as_json(self) -> dict[str, Any]:
-        """Return the report as a JSON object, with each aim, figure and non-numeric result at the top level."""
+        """Return the report as a JSON object, with each target, figure and non-numeric result at the top level."""
         found = self.results
         return {
             "bench": self.benchmark.name,
             "quick": self.quick,
-            **_nested({**found.figures, **{name: aim.value for name, aim in found.aims.items()}}),
+            **_nested({**found.figures, **{name: target.value for name, target in found.targets.items()}}),
             **found.names,
-            "aims": {name: {"bound": aim.bound, "kind": aim.kind, "met": aim.met} for name, aim in found.aims.items()},
+            "targets": {
+                name: {"bound": target.bound, "kind": target.kind, "met": target.met}
+                for name, target in found.targets.items()
+            },
             "variants": {
                 name: {"what": self.benchmark.variants[name], **_nested(figures)}
                 for name, figures in found.variants.items()
@@ -128,17 +131,17 @@ class Report:
         }
 
     def as_tables(self) -> list[Table]:
-        """Return tables of each variant's figures, with the aims in the last table's caption."""
+        """Return tables of each variant's figures, with the targets in the last table's caption."""
         first = dict(self.results.variants)
         second = {name: first.pop(name) for name in self.benchmark.second_table}
         groups = [{name: first.pop(name) for name in group} for group in self.benchmark.groups]
         tables = [self._table_of(variants) for variants in (first, second, *groups) if variants]
         names = [f"{name} = {value}" for name, value in self.results.names.items()]
-        aims = [
-            f"{name} = {aim.value:.2f}, {aim.kind} {aim.bound:g}: {aim.verdict(self.quick)}"
-            for name, aim in self.results.aims.items()
+        targets = [
+            f"{name} = {target.value:.2f}, {target.kind} {target.bound:g}: {target.verdict(self.quick)}"
+            for name, target in self.results.targets.items()
         ]
-        tables[-1].caption = "\n".join(names + aims)
+        tables[-1].caption = "\n".join(names + targets)
         return tables
 
     def _table_of(self, variants: Mapping[str, Mapping[str, float]]) -> Table:
@@ -161,7 +164,7 @@ class Report:
 
 
 def overview(reports: Sequence[Report]) -> Table:
-    """Return one table with the aims of all ``reports``."""
+    """Return one table with the targets of all ``reports``."""
     quick = any(report.quick for report in reports)
     table = Table(title="Benchmarks" + (", run briefly: this only shows that they work" if quick else ""))
     table.caption = machine_line()
@@ -170,9 +173,9 @@ def overview(reports: Sequence[Report]) -> Table:
     for name in ("found", "bound", ""):
         table.add_column(name, justify="right")
     for report in reports:
-        for number, (name, aim) in enumerate(report.results.aims.items()):
-            found, bound = f"{aim.value:,.2f}", f"{aim.kind} {aim.bound:g}"
-            table.add_row("" if number else report.benchmark.name, name, found, bound, aim.verdict(quick))
+        for number, (name, target) in enumerate(report.results.targets.items()):
+            found, bound = f"{target.value:,.2f}", f"{target.kind} {target.bound:g}"
+            table.add_row("" if number else report.benchmark.name, name, found, bound, target.verdict(quick))
     return table
 
 

@@ -16,7 +16,7 @@ from typing import Any
 import uvloop
 from websockets.asyncio.client import connect
 
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.bench.tap_testbed import QUICK, SERVE, Program, Testbed
 from loadtest.harness.measuring import median_ratio, percentile
 from loadtest.harness.servers import Services
@@ -128,11 +128,11 @@ def _run(services: Services, options: Options) -> Results:
         }
         for name, each in found.items()
     }
-    aims = {f"{name}_added_ms": max(0.0, variants[name]["added_ms"]) for name in ("rpc", "subscribe", "publish")}
+    targets = {f"{name}_added_ms": max(0.0, variants[name]["added_ms"]) for name in ("rpc", "subscribe", "publish")}
     return Results(
         settings={"rounds": rounds, "calls": calls},
         variants=variants,
-        aims={name: Aim(value, "at most", 2.0) for name, value in aims.items()},
+        targets={name: Target(value, "at most", 2.0) for name, value in targets.items()},
     )
 
 

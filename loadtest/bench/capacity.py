@@ -22,7 +22,7 @@ import uvicorn
 from starlette.applications import Starlette
 from starlette.routing import WebSocketRoute
 
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, Settings, Stream
 from zzol_relay.hub import Member, Tokens
@@ -126,10 +126,10 @@ def _run(services: Services, options: Options) -> Results:
     return Results(
         settings={"load": " ".join(_LOAD)},
         variants=variants,
-        aims={
-            "relative_error": Aim(abs(1 - slow["found_to_known"]), "at most", 0.2),
-            "gain_of_half_the_lock": Aim(fast["found_players"] / slow["found_players"], "at least", 1.6),
-            "search_seconds": Aim(max(slow["seconds"], fast["seconds"]), "at most", 300),
+        targets={
+            "relative_error": Target(abs(1 - slow["found_to_known"]), "at most", 0.2),
+            "gain_of_half_the_lock": Target(fast["found_players"] / slow["found_players"], "at least", 1.6),
+            "search_seconds": Target(max(slow["seconds"], fast["seconds"]), "at most", 300),
         },
     )
 

@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 import aiohttp
 
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.bench.cards_players import MOVES_PER_GAME, Game
 from loadtest.bench.probes import cpu_seconds_of, wait_until
 from loadtest.harness.measuring import interleave, median_ratio, percentile
@@ -33,7 +33,7 @@ from zzol_relay.embedded import free_port
 
 __all__ = ["BENCHMARK"]
 
-_APPS = {"floor": ROOT / "loadtest/bench/cards_floor.py", "relay": ROOT / "docs/examples/cards/app.py"}
+_APPS = {"baseline": ROOT / "loadtest/bench/cards_baseline.py", "relay": ROOT / "docs/examples/cards/app.py"}
 _MOVES_PER_SECOND = 30
 _STOP_TIMEOUT_SECONDS = 15.0
 
@@ -52,19 +52,19 @@ def _run(services: Services, options: Options) -> Results:
     results = interleave(
         {name: functools.partial(_round, name, services, sizes) for name in _APPS}, rounds=rounds, warmup=0
     )
-    floor: dict[str, float] = {}
+    baseline: dict[str, float] = {}
     relay: dict[str, float] = {}
-    for figure in results["floor"][0]:
-        of_floor = [one[figure] for one in results["floor"]]
+    for figure in results["baseline"][0]:
+        of_baseline = [one[figure] for one in results["baseline"]]
         of_relay = [one[figure] for one in results["relay"]]
-        floor[figure] = statistics.median(of_floor)
+        baseline[figure] = statistics.median(of_baseline)
         relay[figure] = statistics.median(of_relay)
-        relay[f"{figure.removesuffix('_ms')}_to_floor"] = median_ratio(of_relay, of_floor)
-    bounds = {"move.cpu_to_floor": 2.8, "move.statements_to_floor": 2.5, "join.cpu_to_floor": 2.4}
+        relay[f"{figure.removesuffix('_ms')}_to_baseline"] = median_ratio(of_relay, of_baseline)
+    bounds = {"move.cpu_to_baseline": 2.8, "move.statements_to_baseline": 2.5, "join.cpu_to_baseline": 2.4}
     return Results(
         settings={"rounds": rounds, "moves_per_s": _MOVES_PER_SECOND, **sizes._asdict()},
-        variants={"relay": relay, "floor": floor},
-        aims={figure: Aim(relay[figure], "at most", bound) for figure, bound in bounds.items()},
+        variants={"relay": relay, "baseline": baseline},
+        targets={figure: Target(relay[figure], "at most", bound) for figure, bound in bounds.items()},
     )
 
 
@@ -173,6 +173,6 @@ BENCHMARK = Benchmark(
     "cards",
     "what a move and a join of the card game cost",
     _run,
-    {"relay": "the card game of the manual", "floor": "the same game with a hand-made outbox"},
+    {"relay": "the card game of the manual", "baseline": "the same game with a hand-made outbox"},
     database_options=("log-bin=binlog", "sync-binlog=1", "binlog-format=ROW"),
 )

@@ -10,7 +10,7 @@ from multiprocessing.connection import Connection
 
 from sqlalchemy import Engine, text
 
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.bench.game_events import GameEvents, repeat_in_threads
 from loadtest.bench.outbox_rows import Rows, add_rows
 from loadtest.harness.measuring import median_ratio, percentile
@@ -91,9 +91,9 @@ def _run(services: Services, options: Options) -> Results:
             }
             for name, each in times.items()
         },
-        aims={
-            "p99_ratio": Aim(median_ratio(p99["beside_cleanup"], p99["alone"]), "at most", 1.9),
-            "in_process_p99_ratio": Aim(median_ratio(p99["in_process"], p99["alone"]), "at most", 2.3),
+        targets={
+            "p99_ratio": Target(median_ratio(p99["beside_cleanup"], p99["alone"]), "at most", 1.9),
+            "in_process_p99_ratio": Target(median_ratio(p99["in_process"], p99["alone"]), "at most", 2.3),
         },
         figures={"deleted_per_s": statistics.median(rates["beside_cleanup"])},
     )

@@ -10,6 +10,7 @@ from rich.console import Console
 
 from loadtest.bench import BENCHMARKS
 from loadtest.bench.benchmark import Options, Report, overview
+from loadtest.bench.old_names import RENAMED_BENCHMARKS, with_old_keys
 from loadtest.harness.commands import Database, exit_on_errors
 from loadtest.harness.servers import Services
 
@@ -29,7 +30,8 @@ def bench(
         float,
         typer.Option(
             min=0,
-            help="Duration of adapters, arena, dashboard, fanout, game, slow, taps, whole_way and writers. 0: default.",
+            help="Duration of adapters, arena, dashboard, end_to_end, fanout, game, slow, taps and writers. "
+            "0: default.",
         ),
     ] = 0,
     events: Annotated[
@@ -50,6 +52,7 @@ def bench(
         for benchmark in BENCHMARKS.values():
             typer.echo(f"{benchmark.name:10} {benchmark.summary}")
         return
+    requested, name = name, RENAMED_BENCHMARKS.get(name, name)
     if name and name not in BENCHMARKS:
         raise typer.BadParameter(f"{name!r} is none of: {', '.join(BENCHMARKS)}", param_hint="NAME")
     if 0 < events < _MIN_EVENTS:
@@ -65,13 +68,13 @@ def bench(
         report = measure(name)
         if not as_json:
             Console().print(*report.as_tables())
-        typer.echo(orjson.dumps(report.as_json()).decode())
+        typer.echo(orjson.dumps(with_old_keys(report.as_json()) | {"bench": requested}).decode())
         return
     console, reports = Console(stderr=as_json), []
     for number, benchmark in enumerate(BENCHMARKS.values(), 1):
         console.print(f"{number} of {len(BENCHMARKS)}: {benchmark.name}, {benchmark.summary}", highlight=False)
         reports.append(measure(benchmark.name))
         if as_json:
-            typer.echo(orjson.dumps(reports[-1].as_json()).decode())
+            typer.echo(orjson.dumps(with_old_keys(reports[-1].as_json())).decode())
     if not as_json:
         console.print(overview(reports))

@@ -17,7 +17,7 @@ from sqlalchemy import Connection, Engine, Table, create_engine, update
 from sqlalchemy.orm import Session
 
 from loadtest.bench import commit_async
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.bench.commit_without_events import call_ratios
 from loadtest.bench.commit_work import (
     COUNT_UP,
@@ -269,16 +269,16 @@ def _run(services: Services, options: Options) -> Results:
     if "relay_mysqldb" in variants:
         figures["mysqldb_ratio_to_outbox_row"] = median_ratio(p50["relay_mysqldb"], p50["outbox_row_mysqldb"])
         figures["mysqldb_ratio_to_pymysql"] = median_ratio(p50["relay_mysqldb"], p50["relay"])
-    aims = {
-        "ratio_to_outbox_row": Aim(median_ratio(p50["relay"], p50["outbox_row"]), "at most", 2.0),
-        "ratio_to_zzol": Aim(median_ratio(p50["relay"], p50["zzol"]), "at most", 1.1),
-        "throughput_ratio_to_zzol": Aim(median_ratio(rates["relay"], rates["zzol"]), "at least", 0.6),
+    targets = {
+        "ratio_to_outbox_row": Target(median_ratio(p50["relay"], p50["outbox_row"]), "at most", 2.0),
+        "ratio_to_zzol": Target(median_ratio(p50["relay"], p50["zzol"]), "at most", 1.1),
+        "throughput_ratio_to_zzol": Target(median_ratio(rates["relay"], rates["zzol"]), "at least", 0.6),
     }
     without_events = call_ratios()
     figures["no_event_routed_calls_ratio"] = without_events.pop("routed")
-    aims["no_event_calls_ratio"] = Aim(max(without_events.values()), "at most", 1.25)
+    targets["no_event_calls_ratio"] = Target(max(without_events.values()), "at most", 1.25)
     if "django_relay" in variants:
-        aims["django_ratio_to_outbox_row"] = Aim(
+        targets["django_ratio_to_outbox_row"] = Target(
             median_ratio(p50["django_relay"], p50["django_outbox_row"]), "at most", 2.0
         )
     if "django_relay_mysqldb" in variants:
@@ -308,7 +308,7 @@ def _run(services: Services, options: Options) -> Results:
             for name, each in times.items()
         }
         | dict(with_asyncio.variants),
-        aims=aims | dict(with_asyncio.aims),
+        targets=targets | dict(with_asyncio.targets),
         figures=figures,
     )
 

@@ -15,7 +15,7 @@ import redis.asyncio
 from sqlalchemy import Table
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 
-from loadtest.bench.benchmark import Aim, Results
+from loadtest.bench.benchmark import Results, Target
 from loadtest.bench.commit_work import (
     COUNT_UP,
     MarkedRows,
@@ -143,11 +143,11 @@ def _fastest_loop() -> Callable[[], asyncio.AbstractEventLoop]:
 def _results(played: dict[str, list[_Round]], drivers: list[str]) -> Results:
     p50 = {name: [statistics.median(one.alone_ms) for one in rounds] for name, rounds in played.items()}
     cpu = {name: [one.cpu_us for one in rounds] for name, rounds in played.items()}
-    aims = {}
+    targets = {}
     for driver in drivers:
         for figure, values in {"delay": p50, "cpu": cpu}.items():
             ratio = median_ratio(values[f"relay_{driver}"], values[f"round_trips_{driver}"])
-            aims[f"{driver}.{figure}_ratio_to_round_trips"] = Aim(ratio, "at most", 1.6)
+            targets[f"{driver}.{figure}_ratio_to_round_trips"] = Target(ratio, "at most", 1.6)
     variants = {
         name: {
             "p50_ms": statistics.median(p50[name]),
@@ -157,4 +157,4 @@ def _results(played: dict[str, list[_Round]], drivers: list[str]) -> Results:
         }
         for name, rounds in played.items()
     }
-    return Results(settings={"tasks": _TASKS}, variants=variants, aims=aims)
+    return Results(settings={"tasks": _TASKS}, variants=variants, targets=targets)

@@ -24,7 +24,7 @@ from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 from loadtest.bench import consume_cpu
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.harness.measuring import interleave, median_ratio, rates_of
 from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Event, InboundEvent, Relay, Settings, Stream, TelemetryEvent
@@ -314,7 +314,7 @@ def _run(services: Services, options: Options) -> Results:
             "loads": dataclasses.asdict(sizes),
         },
         variants=variants,
-        aims={"ratio_to_bare": Aim(median_ratio(rates["relay"], rates["bare"]), "at least", 2.5)},
+        targets={"ratio_to_bare": Target(median_ratio(rates["relay"], rates["bare"]), "at least", 2.5)},
         figures={
             "per_s": variants["relay"]["per_s"],
             "bare_per_s": variants["bare"]["per_s"],

@@ -1,10 +1,10 @@
-"""A consumer's CPU time per event, compared with the floor (the baseline): the simplest consumer with an inbox.
+"""A consumer's CPU time per event, compared with the baseline: the simplest consumer with an inbox.
 
-The floor reads up to 200 entries, handles each in a transaction that also saves the event ID, and acknowledges them. It
-has no retries, leases or checkpoints.
+The baseline reads up to 200 entries, handles each in a transaction that also saves the event ID, and acknowledges them.
+It has no retries, leases or checkpoints.
 
-Every handler inserts one row. There are three handler kinds, each with its own floor: ``def``, ``async`` (with asyncmy)
-and ``django``. A variant's name combines a kind and a load, as in ``async_steady``:
+Every handler inserts one row. There are three handler kinds, each with its own baseline: ``def``, ``async`` (with
+asyncmy) and ``django``. A variant's name combines a kind and a load, as in ``async_steady``:
 
 - ``steady``: 100 events per second across 200 channels.
 - ``linger``: Like ``steady``, with ``linger=0.025``.
@@ -12,18 +12,18 @@ and ``django``. A variant's name combines a kind and a load, as in ``async_stead
 - ``backlog``: Five events are waiting in each channel.
 - ``new_channels``: 200 events are waiting, each in a channel that is used only once.
 - ``alone``: Like ``steady``, with ``own_transaction=True``.
-- ``recording``: Like ``behind``, but the handler also records an event. The floor uses the minimal outbox of
-  ``whole_way_comparison``. CPU time counts until all rows are marked as published.
+- ``recording``: Like ``behind``, but the handler also records an event. The baseline uses the minimal outbox of
+  ``end_to_end_comparison``. CPU time counts until all rows are marked as published.
 
 The figures:
 
 - ``cpu_ms``: CPU time per event in the consumer, database and Redis, including background work and adding the entries
   to Redis.
-- ``delay_ms``, ``floor_delay_ms``: Median time from sending an event until its handler runs, excluding the commit.
-- ``cpu_to_floor``, ``delay_to_floor``: CPU time and delay relative to the floor's.
+- ``delay_ms``, ``baseline_delay_ms``: Median time from sending an event until its handler runs, excluding the commit.
+- ``cpu_to_baseline``, ``delay_to_baseline``: CPU time and delay relative to the baseline's.
 - ``per_s``: Events handled per second.
 
-For each handler kind, the relay's consumer and the floor take turns in one process, and receive copies of the same
+For each handler kind, the relay's consumer and the baseline take turns in one process, and receive copies of the same
 recorded events. The first events after each start are a warm-up and aren't measured. Figures are medians across the
 rounds.
 """
@@ -75,13 +75,13 @@ _Fields = dict[bytes, bytes]
 
 
 class _Case(NamedTuple):
-    """Compares the consumer ``role`` under ``load`` with the baseline consumer ``floor`` under ``load_of_floor``."""
+    """Compares the consumer ``role`` under ``load`` with the consumer ``baseline`` under ``load_of_baseline``."""
 
     role: str
     load: str
-    load_of_floor: str
+    load_of_baseline: str
     what: str
-    floor: str = "floor"
+    baseline: str = "baseline"
 
 
 _CASES = {
@@ -93,7 +93,11 @@ _CASES = {
     "new_channels": _Case("relay", "new_channels", "behind", "each event is the only one of its channel"),
     "alone": _Case("alone", "steady", "steady", "own_transaction, 100 events a second"),
     "recording": _Case(
-        "recording", "behind", "behind", "the handler records, one event waits in each channel", floor="recording_floor"
+        "recording",
+        "behind",
+        "behind",
+        "the handler records, one event waits in each channel",
+        baseline="recording_baseline",
     ),
 }
 VARIANTS = {f"{kind}_{name}": case.what for kind in KINDS for name, case in _CASES.items()}
@@ -157,7 +161,7 @@ class _Contender:
         self._single = iter(recorded.single)
         self._sent = 0
         self._last_id = b""
-        if name.endswith("floor"):
+        if name.endswith("baseline"):
             client.xgroup_create(self._key, name, "0", mkstream=True)
 
     @contextmanager
@@ -270,8 +274,8 @@ def _loads() -> dict[str, list[str]]:
     """Return the loads to run for each role."""
     loads: dict[str, list[str]] = defaultdict(list)
     for case in _CASES.values():
-        if case.load_of_floor not in loads[case.floor]:
-            loads[case.floor].append(case.load_of_floor)
+        if case.load_of_baseline not in loads[case.baseline]:
+            loads[case.baseline].append(case.load_of_baseline)
         loads[case.role].append(case.load)
     return loads
 
@@ -285,14 +289,14 @@ def _play_round(contenders: dict[str, _Contender]) -> None:
 
 def _figures(case: _Case, contenders: dict[str, _Contender]) -> dict[str, float]:
     ours = contenders[case.role].measurements[case.load]
-    floor = contenders[case.floor].measurements[case.load_of_floor]
+    baseline = contenders[case.baseline].measurements[case.load_of_baseline]
     return {
         "per_s": statistics.median(one.per_s for one in ours),
         "cpu_ms": statistics.median(one.cpu_ms for one in ours),
-        "cpu_to_floor": median_ratio([one.cpu_ms for one in ours], [one.cpu_ms for one in floor]),
+        "cpu_to_baseline": median_ratio([one.cpu_ms for one in ours], [one.cpu_ms for one in baseline]),
         "delay_ms": statistics.median(one.delay_ms for one in ours),
-        "delay_to_floor": median_ratio([one.delay_ms for one in ours], [one.delay_ms for one in floor]),
-        "floor_delay_ms": statistics.median(one.delay_ms for one in floor),
+        "delay_to_baseline": median_ratio([one.delay_ms for one in ours], [one.delay_ms for one in baseline]),
+        "baseline_delay_ms": statistics.median(one.delay_ms for one in baseline),
     }
 
 

@@ -32,7 +32,7 @@ __all__ = ["KINDS", "LINGER", "key_of", "timers_key_of"]
 KINDS = ("def", "async", "django")
 LINGER = 0.025
 _ROLES = ("relay", "linger", "alone", "recording")
-"""Roles of the relay's consumers. The baseline consumers have the roles ``floor`` and ``recording_floor``."""
+"""Roles of the relay's consumers. The baseline consumers have the roles ``baseline`` and ``recording_baseline``."""
 _READ_OPTIONS: dict[str, Any] = {"count": 200, "block": 200}
 
 _SAVE = "INSERT INTO bench_handled (consumer, room, n, sent, handled) VALUES (:consumer, :room, :n, :sent, :handled)"
@@ -54,7 +54,7 @@ def key_of(name: str) -> str:
 
 def timers_key_of(name: str) -> str:
     """Return the Redis key of the stream that receives the events recorded by a consumer's handler."""
-    return key_of("floor_timers" if name.endswith("floor") else "timers")
+    return key_of("baseline_timers" if name.endswith("baseline") else "timers")
 
 
 def _timer(data: Any) -> dict[Any, Any]:
@@ -90,7 +90,7 @@ def _wait_for_stop() -> None:
 
 
 @contextmanager
-def _floor_in_thread(name: str, redis_url: str, handle: Callable[[str, _Fields], None]) -> Iterator[None]:
+def _baseline_in_thread(name: str, redis_url: str, handle: Callable[[str, _Fields], None]) -> Iterator[None]:
     """Run the baseline consumer: read a batch, handle each entry, then acknowledge the batch.
 
     ``handle`` runs one transaction per entry, which also records the entry in an inbox.
@@ -101,13 +101,13 @@ def _floor_in_thread(name: str, redis_url: str, handle: Callable[[str, _Fields],
     def run() -> None:
         with redis.Redis.from_url(redis_url) as client:
             while not stop.is_set():
-                reply: Any = client.xreadgroup(name, "floor", {key: ">"}, **_READ_OPTIONS)
+                reply: Any = client.xreadgroup(name, "baseline", {key: ">"}, **_READ_OPTIONS)
                 for _, entries in reply:
                     for _, fields in entries:
                         handle(name, fields)
                     client.xack(key, name, *(entry_id for entry_id, _ in entries))
 
-    thread = threading.Thread(target=run, name="floor", daemon=True)
+    thread = threading.Thread(target=run, name="baseline", daemon=True)
     thread.start()
     yield
     stop.set()
@@ -147,7 +147,7 @@ def _serve_def(database_url: str, redis_url: str) -> None:
         return relay
 
     for name in _names():
-        with _floor_in_thread(name, redis_url, handle_once) if name.endswith("floor") else make_relay(name):
+        with _baseline_in_thread(name, redis_url, handle_once) if name.endswith("baseline") else make_relay(name):
             _wait_for_stop()
 
 
@@ -171,12 +171,12 @@ async def _serve_async(database_url: str, redis_url: str) -> None:
         async with engine.begin() as connection:
             await connection.execute(mark, {"id": recorded.lastrowid})
 
-    async def run_floor(name: str) -> None:
+    async def run_baseline(name: str) -> None:
         stop = asyncio.create_task(asyncio.to_thread(_wait_for_stop))
         key = key_of(name)
         async with redis.asyncio.Redis.from_url(redis_url) as client:
             while not stop.done():
-                reply: Any = await client.xreadgroup(name, "floor", {key: ">"}, **_READ_OPTIONS)
+                reply: Any = await client.xreadgroup(name, "baseline", {key: ">"}, **_READ_OPTIONS)
                 for _, entries in reply:
                     for _, fields in entries:
                         await handle_once(client, name, fields)
@@ -195,7 +195,7 @@ async def _serve_async(database_url: str, redis_url: str) -> None:
             await asyncio.to_thread(_wait_for_stop)
 
     for name in _names():
-        await (run_floor(name) if name.endswith("floor") else run_relay(name))
+        await (run_baseline(name) if name.endswith("baseline") else run_relay(name))
     await engine.dispose()
 
 
@@ -245,7 +245,7 @@ def _serve_django(database_url: str, redis_url: str) -> None:
         for name in names:
             declare(name)
         for name in _names():
-            with _floor_in_thread(name, redis_url, handle_once) if name.endswith("floor") else make_relay(name):
+            with _baseline_in_thread(name, redis_url, handle_once) if name.endswith("baseline") else make_relay(name):
                 _wait_for_stop()
 
 

@@ -16,7 +16,7 @@ import redis
 from sqlalchemy import Engine, create_engine, text
 from sqlalchemy.exc import SQLAlchemyError
 
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.bench.outbox_rows import Rows, replace_rows
 from loadtest.chaos.evidence import read_entries, read_outbox
 from loadtest.chaos.verdict import KINDS, Evidence, verify
@@ -108,13 +108,13 @@ def _run(services: Services, options: Options) -> Results:
             "seed": _SEED,
         },
         variants=variants,
-        aims={
-            **{kind: Aim(sum(one.found[kind] for one in steady), "at most", 0.0) for kind in KINDS},
-            "deadlocks_escaped": Aim(sum(one.escaped_deadlocks for one in steady), "at most", 0.0),
+        targets={
+            **{kind: Target(sum(one.found[kind] for one in steady), "at most", 0.0) for kind in KINDS},
+            "deadlocks_escaped": Target(sum(one.escaped_deadlocks for one in steady), "at most", 0.0),
             # This ratio is close to 1 if the bottleneck is the producers rather than the relay.
-            "ratio_to_record_only": Aim(medians["steady"] / medians["record_only"], "at least", 0.45),
-            "per_s": Aim(medians["steady"], "at least", 250.0),
-            "drain_per_s": Aim(medians["drain_4"], "at least", 1500.0),
+            "ratio_to_record_only": Target(medians["steady"] / medians["record_only"], "at least", 0.45),
+            "per_s": Target(medians["steady"], "at least", 250.0),
+            "drain_per_s": Target(medians["drain_4"], "at least", 1500.0),
         },
         figures={
             "committed": sum(one.committed for one in steady),

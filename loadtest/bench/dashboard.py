@@ -19,7 +19,7 @@ from urllib.parse import parse_qsl, quote, urlencode, urlsplit
 import psutil
 from sqlalchemy import Engine, text
 
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.bench.game_events import GameEvents
 from loadtest.bench.outbox_rows import Rows, add_rows
 from loadtest.harness.measuring import interleave, median_ratio, percentile
@@ -337,11 +337,11 @@ def _run(services: Services, options: Options) -> Results:
     return Results(
         settings=dataclasses.asdict(size) | {"repeats": repeats, "rounds": options.rounds or size.rounds},
         variants=variants,
-        aims={
-            "slowest_ms": Aim(slowest, "at most", 250.0),
-            "incident_slowest_ms": Aim(max(each["median_ms"] for each in incident.values()), "at most", 1000.0),
+        targets={
+            "slowest_ms": Target(slowest, "at most", 250.0),
+            "incident_slowest_ms": Target(max(each["median_ms"] for each in incident.values()), "at most", 1000.0),
             # Measured in cores, and never reported as less than the CPU clock's resolution.
-            "open_cost": Aim(max(opened - closed, _CLOCK_TICK / seconds), "at most", 0.05),
+            "open_cost": Target(max(opened - closed, _CLOCK_TICK / seconds), "at most", 0.05),
         },
         # These ratios have no threshold because they vary by several percent on a shared machine.
         figures={

@@ -12,7 +12,7 @@ import redis
 from sqlalchemy import Engine, create_engine, text
 
 from loadtest.bench import drain_faults
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.bench.outbox_rows import Rows, replace_rows, require_published_once
 from loadtest.harness.measuring import interleave, median_ratio, rates_of
 from loadtest.harness.servers import Services, create_tables
@@ -156,12 +156,12 @@ def _run(services: Services, options: Options) -> Results:
             "fields_of_bare_entry": 6,
         },
         variants=variants,
-        aims={
-            "ratio_to_bare": Aim(median_ratio(rates["relay"], rates["bare"]), "at least", 0.8),
-            "watched_ratio": Aim(median_ratio(rates["watched"], rates["relay"]), "at least", 0.85),
-            "stall_ratio": Aim(median_ratio(rates["stall"], rates["long_channels"]), "at least", 0.8),
-            "retry_ratio": Aim(median_ratio(rates["retry"], rates["long_channels"]), "at least", 0.8),
-            "new_event_wait_ratio": Aim(
+        targets={
+            "ratio_to_bare": Target(median_ratio(rates["relay"], rates["bare"]), "at least", 0.8),
+            "watched_ratio": Target(median_ratio(rates["watched"], rates["relay"]), "at least", 0.85),
+            "stall_ratio": Target(median_ratio(rates["stall"], rates["long_channels"]), "at least", 0.8),
+            "retry_ratio": Target(median_ratio(rates["retry"], rates["long_channels"]), "at least", 0.8),
+            "new_event_wait_ratio": Target(
                 median_ratio(disturbed.longest_waits[-rounds:], undisturbed_seconds), "at most", 0.15
             ),
         },

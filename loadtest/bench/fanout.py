@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import redis
 
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.bench.big_rooms import beside_a_big_room, with_hidden_hands
 from loadtest.harness.hub_processes import (
     EVENTS,
@@ -81,20 +81,20 @@ def _run(services: Services, options: Options) -> Results:
             "loop": loop_name(), "paced_deliveries_per_s": _PACED_DELIVERIES_PER_SECOND, "paced_seconds": seconds,
         },
         variants=variants,
-        aims={
-            "cpu_us_per_delivery_ratio_to_broadcast": Aim(to_broadcast("cpu_us_per_delivery"), "at most", 0.7),
-            "paced.cpu_us_per_delivery_ratio_to_broadcast": Aim(
+        targets={
+            "cpu_us_per_delivery_ratio_to_broadcast": Target(to_broadcast("cpu_us_per_delivery"), "at most", 0.7),
+            "paced.cpu_us_per_delivery_ratio_to_broadcast": Target(
                 to_broadcast("paced.cpu_us_per_delivery"), "at most", 1.8
             ),
-            "cpu_us_per_delivery": Aim(hub["cpu_us_per_delivery"], "at most", 15.0),
-            "paced.cpu_us_per_delivery": Aim(hub["paced.cpu_us_per_delivery"], "at most", 120.0),
-            "paced.p99_ms": Aim(hub["paced.p99_ms"], "at most", 12.0),
-            "kib_per_conn": Aim(hub["kib_per_conn"], "at most", 21.0),
-            "http.cpu_ratio_to_websocket": Aim(http_to_websocket("cpu_us_per_delivery"), "at most", 1.5),
-            "http.paced_cpu_ratio_to_websocket": Aim(http_to_websocket("paced.cpu_us_per_delivery"), "at most", 1.5),
-            "http.memory_ratio_to_websocket": Aim(http_to_websocket("kib_per_conn"), "at most", 2.0),
-            "per_user.cpu_ratio_to_no_rule": Aim(ratio("cpu_us_per_delivery", "per_user", "no_rule"), "at most", 1.2),
-            "big_room.small_p95_ratio_to_at_once": Aim(ratio("small.p95_ms", "in_turns", "at_once"), "at most", 0.2),
+            "cpu_us_per_delivery": Target(hub["cpu_us_per_delivery"], "at most", 15.0),
+            "paced.cpu_us_per_delivery": Target(hub["paced.cpu_us_per_delivery"], "at most", 120.0),
+            "paced.p99_ms": Target(hub["paced.p99_ms"], "at most", 12.0),
+            "kib_per_conn": Target(hub["kib_per_conn"], "at most", 21.0),
+            "http.cpu_ratio_to_websocket": Target(http_to_websocket("cpu_us_per_delivery"), "at most", 1.5),
+            "http.paced_cpu_ratio_to_websocket": Target(http_to_websocket("paced.cpu_us_per_delivery"), "at most", 1.5),
+            "http.memory_ratio_to_websocket": Target(http_to_websocket("kib_per_conn"), "at most", 2.0),
+            "per_user.cpu_ratio_to_no_rule": Target(ratio("cpu_us_per_delivery", "per_user", "no_rule"), "at most", 1.2),
+            "big_room.small_p95_ratio_to_at_once": Target(ratio("small.p95_ms", "in_turns", "at_once"), "at most", 0.2),
         },
         figures={
             "deliveries_per_s": hub["deliveries_per_s"],

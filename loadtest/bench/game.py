@@ -14,7 +14,7 @@ import tempfile
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.game.plan import Plan
 from loadtest.game.result import Result
 from loadtest.game.session import run_side_by_side
@@ -90,10 +90,10 @@ def _run(services: Services, options: Options) -> Results:
     def ratio(part: str) -> float:
         return median_ratio(percent["this"][part], percent["baseline"][part])
 
-    aims = {}
+    targets = {}
     figures = {}
     if options.baseline:
-        aims["cpu_to_baseline"] = Aim(ratio("all"), "at most", 1.1)
+        targets["cpu_to_baseline"] = Target(ratio("all"), "at most", 1.1)
         figures["python_cpu_to_baseline"] = ratio("python")
     return Results(
         settings={
@@ -104,7 +104,7 @@ def _run(services: Services, options: Options) -> Results:
             "baseline": options.baseline,
         },
         variants={name: _figures(result, percent[name]) for name, result in results.items()},
-        aims=aims,
+        targets=targets,
         figures=figures,
     )
 

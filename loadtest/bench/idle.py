@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from sqlalchemy import Engine
 
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.bench.outbox_rows import Rows, add_rows
 from loadtest.harness.measuring import interleave, median_ratio, percentile
 from loadtest.harness.servers import Services, create_tables
@@ -71,9 +71,9 @@ def _run(services: Services, options: Options) -> Results:
             }
             for name, each in times.items()
         },
-        aims={
-            "median_ms": Aim(statistics.median(medians["large"]), "at most", 2.5),
-            "growth": Aim(median_ratio(medians["large"], medians["small"]), "at most", 1.5),
+        targets={
+            "median_ms": Target(statistics.median(medians["large"]), "at most", 2.5),
+            "growth": Target(median_ratio(medians["large"], medians["small"]), "at most", 1.5),
         },
     )
 

@@ -12,7 +12,7 @@ import psutil
 import redis
 from sqlalchemy import Engine, text
 
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.bench.outbox_rows import Rows, replace_rows, require_published_once
 from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, TelemetryEvent
@@ -58,7 +58,7 @@ def _run(services: Services, options: Options) -> Results:
             "shards": rows.shards,
         },
         variants={"worker": figures},
-        aims={"rss_growth_mib": Aim(max(one["rss_growth_mib"] for one in found), "at most", 20.0)},
+        targets={"rss_growth_mib": Target(max(one["rss_growth_mib"] for one in found), "at most", 20.0)},
         figures={
             "per_s": figures["per_s"],
             "row_bytes": row_bytes,

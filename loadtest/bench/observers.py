@@ -12,7 +12,7 @@ from typing import Any
 from prometheus_client import CollectorRegistry
 from sqlalchemy import Engine
 
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.bench.game_events import GameEvents
 from loadtest.bench.outbox_rows import Rows, replace_rows
 from loadtest.harness.measuring import interleave, median_ratio
@@ -138,7 +138,7 @@ def _run(services: Services, options: Options) -> Results:
             name: {"cpu_us": statistics.median(each), "least_cpu_us": min(each), "most_cpu_us": max(each)}
             for name, each in samples.items()
         },
-        aims={f"{name}_cost": Aim(statistics.median(each), "at most", 0.03) for name, each in shares.items()},
+        targets={f"{name}_cost": Target(statistics.median(each), "at most", 0.03) for name, each in shares.items()},
         figures={
             f"{name}_ratio": median_ratio(samples[f"{name}_observed"], samples[f"{name}_unobserved"]) for name in shares
         },

@@ -13,7 +13,7 @@ from typing import Any
 import orjson
 import redis.asyncio
 
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.harness.measuring import interleave, median_ratio, percentile
 from loadtest.harness.servers import Services
 from zzol_relay import Event, Relay, Settings, Stream
@@ -119,9 +119,9 @@ def _run(services: Services, options: Options) -> Results:
     return Results(
         settings={"rounds": rounds, "events_per_round": count, "pipeline": _PIPELINE},
         variants={name: {"per_s": statistics.median(each), "best_per_s": max(each)} for name, each in rates.items()},
-        aims={
-            "ratio_to_bare": Aim(median_ratio(rates["publish"], rates["bare"]), "at least", 0.6),
-            "soon_ratio_to_bare": Aim(median_ratio(rates["soon"], rates["bare"]), "at least", 0.8),
+        targets={
+            "ratio_to_bare": Target(median_ratio(rates["publish"], rates["bare"]), "at least", 0.6),
+            "soon_ratio_to_bare": Target(median_ratio(rates["soon"], rates["bare"]), "at least", 0.8),
         },
         figures={
             "per_s": statistics.median(rates["publish"]),

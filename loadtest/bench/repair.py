@@ -14,7 +14,7 @@ import orjson
 import redis
 from sqlalchemy import text
 
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.bench.outbox_rows import Rows, replace_rows, require_published_once
 from loadtest.harness.hub_processes import JSON, clients, count_duplicates, hub_server, receive_all
 from loadtest.harness.measuring import median_ratio, rates_of
@@ -152,11 +152,11 @@ def _run(services: Services, options: Options) -> Results:
             "repair": rates_of(repairs, "event"),
             "clients": {"per_s": players * _MISSED_EVENTS / seconds},
         },
-        aims={
-            "ratio_to_drain": Aim(median_ratio(repairs, drains), "at least", 0.38),
-            "first_event_s": Aim(statistics.median(each.first for each in done), "at most", 3.0),
-            "clients_recovered_s": Aim(seconds, "at most", 20.0),
-            "lost_or_doubled": Aim(sum(wrong for _, wrong in connect_results), "at most", 0),
+        targets={
+            "ratio_to_drain": Target(median_ratio(repairs, drains), "at least", 0.38),
+            "first_event_s": Target(statistics.median(each.first for each in done), "at most", 3.0),
+            "clients_recovered_s": Target(seconds, "at most", 20.0),
+            "lost_or_doubled": Target(sum(wrong for _, wrong in connect_results), "at most", 0),
         },
         figures={
             "per_s": statistics.median(repairs),

@@ -12,7 +12,7 @@ from typing import Any
 
 import redis
 
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.harness.measuring import interleave, median_ratio
 from loadtest.harness.servers import Services
 from zzol_relay import Entry, Settings, Stream, Subscription
@@ -79,7 +79,7 @@ def _run(services: Services, options: Options) -> Results:
             name: {figure: statistics.median(each[figure] for each in results) for figure in results[0]}
             for name, results in found.items()
         },
-        aims={"growth": Aim(median_ratio(many, one), "at most", 2.5)},
+        targets={"growth": Target(median_ratio(many, one), "at most", 2.5)},
     )
 
 

@@ -7,7 +7,7 @@ import time
 
 import redis
 
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.harness.hub_processes import clients, hub_server, publish, receive_all, require_exactly_once, server_usage
 from loadtest.harness.servers import Services
 from zzol_relay.loadtest.processes import Processes
@@ -36,10 +36,10 @@ def _run(services: Services, options: Options) -> Results:
             "clients": readers + _NON_READERS, "deaf": _NON_READERS,
         },
         variants=variants,
-        aims={
-            "rss_growth_mib": Aim(slow["rss_growth_mib"], "at most", 30.0),
-            "p99_ratio": Aim(slow["p99_ms"] / calm["p99_ms"], "at most", 2.0),
-            "not_gone": Aim(_NON_READERS - slow["gone"], "at most", 0.0),
+        targets={
+            "rss_growth_mib": Target(slow["rss_growth_mib"], "at most", 30.0),
+            "p99_ratio": Target(slow["p99_ms"] / calm["p99_ms"], "at most", 2.0),
+            "not_gone": Target(_NON_READERS - slow["gone"], "at most", 0.0),
         },
         figures={"p99_ms": slow["p99_ms"]},
     )  # fmt: skip

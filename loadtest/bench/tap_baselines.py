@@ -1,6 +1,6 @@
 """The two baseline servers for ``bench taps``. A *tap* is a message published by a client.
 
-Usage: tap_baselines.py floor|asgi PORT REDIS_URL
+Usage: tap_baselines.py baseline|asgi PORT REDIS_URL
 
 This script imports nothing from the project, so that the baseline processes load only what they need.
 """
@@ -57,8 +57,8 @@ class _Link(asyncio.Protocol):
 
 
 class _Player(WSListener):
-    def __init__(self, floor: _Floor) -> None:
-        self._floor = floor
+    def __init__(self, baseline: _Baseline) -> None:
+        self._baseline = baseline
         self.unsent: list[bytes] = []
 
     def on_ws_connected(self, transport: WSTransport) -> None:
@@ -69,15 +69,15 @@ class _Player(WSListener):
             return
         for command in _commands_of(frame.get_payload_as_bytes()):
             if command.publish is not None:
-                self._floor.add(self, command.id, command.publish)
+                self._baseline.add(self, command.id, command.publish)
             elif command.subscribe is not None:
-                self._floor.rooms[command.subscribe.channel.encode()].append(self)
+                self._baseline.rooms[command.subscribe.channel.encode()].append(self)
                 transport.send(WSMsgType.TEXT, b'{"id":%d,"subscribe":{}}' % command.id)
             elif command.connect is not None:
                 transport.send(WSMsgType.TEXT, b'{"id":%d,"connect":{}}' % command.id)
 
 
-class _Floor:
+class _Baseline:
     """A minimal Python server for taps.
 
     It mirrors the hub's frames, entries, epoch lookup and replay buffer, but has no tokens, limits or failure handling.
@@ -161,8 +161,8 @@ class _Floor:
         self._to_write.clear()
 
 
-async def _floor(port: int, redis_url: str) -> None:
-    await _Floor().serve(port, redis_url)
+async def _baseline(port: int, redis_url: str) -> None:
+    await _Baseline().serve(port, redis_url)
 
 
 async def _asgi(port: int, redis_url: str) -> None:
@@ -182,4 +182,4 @@ async def _asgi(port: int, redis_url: str) -> None:
 
 
 if __name__ == "__main__":
-    uvloop.run({"floor": _floor, "asgi": _asgi}[sys.argv[1]](int(sys.argv[2]), sys.argv[3]))
+    uvloop.run({"baseline": _baseline, "asgi": _asgi}[sys.argv[1]](int(sys.argv[2]), sys.argv[3]))

@@ -30,7 +30,7 @@ from zzol_relay.loadtest.processes import Processes
 
 __all__ = [
     "ASGI",
-    "FLOOR",
+    "BASELINE",
     "FULL",
     "MAX_P99_MS",
     "QUICK",
@@ -110,7 +110,7 @@ def _baseline(name: str) -> Program:
 
 _MAIN = (sys.executable, "-c", "from zzol_relay.cli import main; main()")
 SERVE = Program(lambda port, redis_url, config: (*_MAIN, "serve", "--migrate", "--port", port, "--config", config))
-FLOOR, ASGI = _baseline("floor"), _baseline("asgi")
+BASELINE, ASGI = _baseline("baseline"), _baseline("asgi")
 
 
 def percentile_ms(

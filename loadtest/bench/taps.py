@@ -11,10 +11,10 @@ from sqlalchemy.orm import Session
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.bench.tap_testbed import (
     ASGI,
-    FLOOR,
+    BASELINE,
     FULL,
     MAX_P99_MS,
     QUICK,
@@ -42,11 +42,11 @@ def _run(services: Services, options: Options) -> Results:
     rounds, plan = options.rounds or options.choose(1, 5), options.choose(QUICK, FULL)
     plan = dataclasses.replace(plan, seconds=options.seconds or plan.seconds, warm_up=2 * plan.lead)
     with contextlib.ExitStack() as stack:
-        serve, floor, asgi = (
-            stack.enter_context(Testbed(services, each, plan)).start() for each in (SERVE, FLOOR, ASGI)
+        serve, baseline, asgi = (
+            stack.enter_context(Testbed(services, each, plan)).start() for each in (SERVE, BASELINE, ASGI)
         )
         calls = interleaved({"serve": serve, "asgi": asgi}, Testbed.calls, rounds)
-        tapped = {"serve": serve, "floor": floor}
+        tapped = {"serve": serve, "baseline": baseline}
         interleaved(tapped, Testbed.warm_up)
         costs = interleaved(tapped, Testbed.cost, rounds)
         serve.server.resume()
@@ -64,16 +64,16 @@ def _run(services: Services, options: Options) -> Results:
     missing = sum(each[key] for each in all_rounds for key in each if "missing" in key)
     return Results(
         settings={"rounds": rounds, **dataclasses.asdict(plan)},
-        variants={"serve": ours, "floor": medians(costs["floor"]), "asgi": medians(calls["asgi"])},
-        aims={
-            "cpu_ratio_to_floor": Aim(ratio(costs["serve"], costs["floor"], "cpu_us_per_tap"), "at most", 2.6),
-            "calls_ratio_to_asgi": Aim(ratio(calls["serve"], calls["asgi"], "calls_per_s"), "at least", 0.5),
-            "overload.p99_ms": Aim(ours["overload.p99_ms"], "at most", MAX_P99_MS),
-            "overload.first_second_p99_ms": Aim(ours["overload.first_second_p99_ms"], "at most", 2 * MAX_P99_MS),
-            "overload.normal_after_s": Aim(ours["overload.normal_after_s"], "at most", 2.0),
-            "leave.longest_wait_ms": Aim(ours["leave.longest_wait_ms"], "at most", _NORMAL_MS),
-            "storm.p99_ms": Aim(ours["storm.p99_ms"], "at most", MAX_P99_MS),
-            "missing": Aim(missing, "at most", 0),
+        variants={"serve": ours, "baseline": medians(costs["baseline"]), "asgi": medians(calls["asgi"])},
+        targets={
+            "cpu_ratio_to_baseline": Target(ratio(costs["serve"], costs["baseline"], "cpu_us_per_tap"), "at most", 2.6),
+            "calls_ratio_to_asgi": Target(ratio(calls["serve"], calls["asgi"], "calls_per_s"), "at least", 0.5),
+            "overload.p99_ms": Target(ours["overload.p99_ms"], "at most", MAX_P99_MS),
+            "overload.first_second_p99_ms": Target(ours["overload.first_second_p99_ms"], "at most", 2 * MAX_P99_MS),
+            "overload.normal_after_s": Target(ours["overload.normal_after_s"], "at most", 2.0),
+            "leave.longest_wait_ms": Target(ours["leave.longest_wait_ms"], "at most", _NORMAL_MS),
+            "storm.p99_ms": Target(ours["storm.p99_ms"], "at most", MAX_P99_MS),
+            "missing": Target(missing, "at most", 0),
         },
         figures={key: ours[key] for key in ("cpu_us_per_tap", "taps_per_s", "calls_per_s")},
     )
@@ -169,7 +169,7 @@ BENCHMARK = Benchmark(
     _run,
     {
         "serve": "zzol-relay serve, with its poller and metrics",
-        "floor": "the least that Python needs for a tap: picows, no tokens, limits or failures",
+        "baseline": "the least that Python needs for a tap: picows, no tokens, limits or failures",
         "asgi": "a bare ASGI function with one XADD of redis-py; uvicorn with httptools",
     },
 )

@@ -18,7 +18,7 @@ import psutil
 import redis
 from sqlalchemy import Engine
 
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
 from loadtest.harness.measuring import interleave, median_ratio, percentile
 from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, Stream, sql_api, stream_keys
@@ -193,14 +193,14 @@ def _run(services: Services, options: Options) -> Results:
     return Results(
         settings={"rounds": rounds, "seconds": runner.seconds, "log_bin": 1, "sync_binlog": 1},
         variants=found,
-        aims={
-            "probe_p99_ms": Aim(found["probe"]["p99_ms"], "at most", 80),
-            "probe_ratio_to_binlog": Aim(median_ratio(p50["probe"], p50["binlog"]), "at most", 2.0),
-            "behind_python_ratio_to_probe": Aim(median_ratio(p50["behind_python"], p50["probe"]), "at most", 1.5),
-            "probe_idle_percent": Aim(cost_of_probe, "at most", 10),
-            "binlog_p99_ms": Aim(found["binlog"]["p99_ms"], "at most", 20),
-            "mixed_commit_p90_ms": Aim(percentile(backend.commits, 0.9), "at most", 25),
-            "scheduled_p99_ms": Aim(found["scheduled"]["p99_ms"], "at most", 100),
+        targets={
+            "probe_p99_ms": Target(found["probe"]["p99_ms"], "at most", 80),
+            "probe_ratio_to_binlog": Target(median_ratio(p50["probe"], p50["binlog"]), "at most", 2.0),
+            "behind_python_ratio_to_probe": Target(median_ratio(p50["behind_python"], p50["probe"]), "at most", 1.5),
+            "probe_idle_percent": Target(cost_of_probe, "at most", 10),
+            "binlog_p99_ms": Target(found["binlog"]["p99_ms"], "at most", 20),
+            "mixed_commit_p90_ms": Target(percentile(backend.commits, 0.9), "at most", 25),
+            "scheduled_p99_ms": Target(found["scheduled"]["p99_ms"], "at most", 100),
         },
     )
 

@@ -10,13 +10,13 @@ import redis
 from typer.testing import CliRunner
 
 from loadtest.bench import BENCHMARKS
-from loadtest.bench.benchmark import Aim
+from loadtest.bench.benchmark import Target
 from loadtest.cli import app
 from loadtest.harness.servers import Services
 
 pytestmark = [pytest.mark.load, pytest.mark.release]
 
-CHECK_A_PROMISE = ("adapters", "repair", "taps", "whole_way")
+CHECK_A_PROMISE = ("adapters", "repair", "taps", "end_to_end")
 OPTIONAL = {"mysqldb": "MySQLdb", "django": "django", "asyncmy": "asyncmy", "aiomysql": "aiomysql"}
 """A variant with one of these words in its name is left out if that module is not installed."""
 RATIOS = {
@@ -32,28 +32,28 @@ RATIOS = {
     ],
     "arena": [
         (f"{name}.cpu_to_{baseline}", f"{name}.cpu_us_per_tick", f"{baseline}.cpu_us_per_tick")
-        for name, baseline in (("websockets", "floor"), ("uvicorn", "websockets"), ("many_rooms", "websockets"))
+        for name, baseline in (("websockets", "baseline"), ("uvicorn", "websockets"), ("many_rooms", "websockets"))
     ],
     "cards": [
-        (f"relay.{step}.{figure}_to_floor", f"relay.{step}.{figure}{unit}", f"floor.{step}.{figure}{unit}")
+        (f"relay.{step}.{figure}_to_baseline", f"relay.{step}.{figure}{unit}", f"baseline.{step}.{figure}{unit}")
         for step in ("move", "join")
         for figure, unit in (("cpu", "_ms"), ("statements", ""), ("p50", "_ms"))
     ],
     "consume": [
-        (f"{kind}_{load}.delay_to_floor", f"{kind}_{load}.delay_ms", f"{kind}_{load}.floor_delay_ms")
+        (f"{kind}_{load}.delay_to_baseline", f"{kind}_{load}.delay_ms", f"{kind}_{load}.baseline_delay_ms")
         for kind in ("def", "async", "django")
         for load in ("linger", "recording")
     ],
-    "whole_way": [
+    "end_to_end": [
         (
-            "relay_no_consumer.cpu_to_floor",
+            "relay_no_consumer.cpu_to_baseline",
             "relay_no_consumer.cpu_ms_per_event.all",
-            "floor_no_consumer.cpu_ms_per_event.all",
+            "baseline_no_consumer.cpu_ms_per_event.all",
         ),
-        ("relay.client_p50_to_floor", "relay.client_p50_ms", "floor.client_p50_ms"),
-        ("linger.consumer_p50_to_floor", "linger.consumer_p50_ms", "floor.consumer_p50_ms"),
-        ("full_relay.rate_to_floor", "full_relay.per_s", "full_floor.per_s"),
-        ("full_relay_no_consumer.rate_to_floor", "full_relay_no_consumer.per_s", "full_floor_no_consumer.per_s"),
+        ("relay.client_p50_to_baseline", "relay.client_p50_ms", "baseline.client_p50_ms"),
+        ("linger.consumer_p50_to_baseline", "linger.consumer_p50_ms", "baseline.consumer_p50_ms"),
+        ("full_relay.rate_to_baseline", "full_relay.per_s", "full_baseline.per_s"),
+        ("full_relay_no_consumer.rate_to_baseline", "full_relay_no_consumer.per_s", "full_baseline_no_consumer.per_s"),
     ],
 }
 """A ratio, its figure and its baseline. A quick run has one round, so the ratio is the quotient of the two."""
@@ -83,22 +83,27 @@ def test_list_names_every_benchmark():
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", sorted(BENCHMARKS))
 def test_benchmark_reports_in_json(name):
-    # The game's only aim is a ratio to another commit.
-    baseline = ("--baseline", "HEAD") if name == "game" else ()
-    (line,) = bench(name, "--quick", "--json", *baseline)
+    # The game's only target is a ratio to another commit.
+    options = ("--baseline", "HEAD") if name == "game" else ()
+    (line,) = bench(name, "--quick", "--json", *options)
     report: dict[str, Any] = json.loads(line)
     assert (report["bench"], report["quick"]) == (name, True)
-    assert report["aims"]
+    assert report["targets"]
     if name in CHECK_A_PROMISE:
-        assert any(aim["bound"] == 0 for aim in report["aims"].values())
-    for key, aim in report["aims"].items():
+        assert any(target["bound"] == 0 for target in report["targets"].values())
+    for key, target in report["targets"].items():
         assert at(report, key) >= 0
-        # Such as lost events. Other aims mean nothing in a quick run.
-        assert aim["met"] or aim["bound"] > 0, key
-    assert set(report["variants"]) == installed_variants(name)
+        # Such as lost events. Other targets mean nothing in a quick run.
+        assert target["met"] or target["bound"] > 0, key
+    variants = installed_variants(name)
+    old_variants = {variant.replace("baseline", "floor") for variant in variants if name != "game"}
+    assert set(report["variants"]) == variants | old_variants
+    assert list(report["aims"].values()) == list(report["targets"].values())
+    for old, new in zip(report["aims"], report["targets"], strict=True):
+        assert at(report, old) == at(report, new)
     for keys in RATIOS.get(name, ()):
-        ratio, figure, floor = (at(report["variants"], key) for key in keys)
-        assert ratio == pytest.approx(figure / floor, rel=0.01, abs=0.001), keys
+        ratio, figure, baseline = (at(report["variants"], key) for key in keys)
+        assert ratio == pytest.approx(figure / baseline, rel=0.01, abs=0.001), keys
     for figures in report["variants"].values():
         assert figures.pop("what")
         assert figures
@@ -108,15 +113,15 @@ def test_benchmark_reports_in_json(name):
 
 
 @pytest.mark.parametrize(
-    ("aim", "full", "quick"),
+    ("target", "full", "quick"),
     [
-        (Aim(1.5, "at most", 2.0), "ok", "not judged"),
-        (Aim(0.5, "at least", 0.6), "REGRESSION", "not judged"),
-        (Aim(1, "at most", 0), "REGRESSION", "REGRESSION"),
+        (Target(1.5, "at most", 2.0), "ok", "not judged"),
+        (Target(0.5, "at least", 0.6), "REGRESSION", "not judged"),
+        (Target(1, "at most", 0), "REGRESSION", "REGRESSION"),
     ],
 )
-def test_a_quick_run_judges_only_promises(aim, full, quick):
-    assert (aim.verdict(quick=False), aim.verdict(quick=True)) == (full, quick)
+def test_a_quick_run_judges_only_promises(target, full, quick):
+    assert (target.verdict(quick=False), target.verdict(quick=True)) == (full, quick)
 
 
 def test_a_delay_lies_before_both_servers():

@@ -8,8 +8,8 @@ import redis
 from sqlalchemy import select
 
 from loadtest.bench.adapters_process import _Deliveries
+from loadtest.bench.end_to_end_deployment import _mismatches
 from loadtest.bench.outbox_rows import require_published_once
-from loadtest.bench.whole_way_deployment import _mismatches
 from loadtest.harness.hub_processes import Received, require_exactly_once
 from tests.support.databases import ON_ONE_DATABASE, TABLES
 from tests.support.outbox import record

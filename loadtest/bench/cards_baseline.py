@@ -32,14 +32,14 @@ _KEY = os.environ["GAME_KEY"]
 _TURN = timedelta(seconds=int(os.environ["GAME_TURN_SECONDS"]))
 _POLL_INTERVAL_SECONDS = 0.5
 _CREATE_OUTBOX = text(
-    "CREATE TABLE IF NOT EXISTS floor_outbox (id BIGINT AUTO_INCREMENT PRIMARY KEY, event_id BINARY(16) UNIQUE,"
+    "CREATE TABLE IF NOT EXISTS baseline_outbox (id BIGINT AUTO_INCREMENT PRIMARY KEY, event_id BINARY(16) UNIQUE,"
     " game VARCHAR(16), payload TEXT, sent BOOL DEFAULT 0, created_at DATETIME DEFAULT NOW(), KEY (sent, created_at))"
 )
-_INSERT = text("INSERT INTO floor_outbox (event_id, game, payload) VALUES (:event_id, :game, :payload)")
-_MARK = text("UPDATE floor_outbox SET sent = 1 WHERE id IN :ids").bindparams(bindparam("ids", expanding=True))
-_LATE_TURNS = text("SELECT id FROM floor_game WHERE deadline < UTC_TIMESTAMP() LIMIT 100")
+_INSERT = text("INSERT INTO baseline_outbox (event_id, game, payload) VALUES (:event_id, :game, :payload)")
+_MARK = text("UPDATE baseline_outbox SET sent = 1 WHERE id IN :ids").bindparams(bindparam("ids", expanding=True))
+_LATE_TURNS = text("SELECT id FROM baseline_game WHERE deadline < UTC_TIMESTAMP() LIMIT 100")
 _UNSENT = text(
-    "SELECT id FROM floor_outbox WHERE sent = 0 AND created_at < NOW() - INTERVAL 2 SECOND"
+    "SELECT id FROM baseline_outbox WHERE sent = 0 AND created_at < NOW() - INTERVAL 2 SECOND"
     " LIMIT 100 FOR UPDATE SKIP LOCKED"
 )
 
@@ -91,14 +91,14 @@ class _Base(DeclarativeBase):
 
 
 class _Game(_Base):
-    __tablename__ = "floor_game"
+    __tablename__ = "baseline_game"
     id: Mapped[str] = mapped_column(String(16), primary_key=True)
     table: Mapped[dict[str, Any]] = mapped_column(JSON)
     deadline: Mapped[datetime | None] = mapped_column(index=True)
 
 
 class _Lobby(_Base):
-    __tablename__ = "floor_lobby"
+    __tablename__ = "baseline_lobby"
     id: Mapped[int] = mapped_column(primary_key=True)
     waiting: Mapped[str | None] = mapped_column(String(16))
 

@@ -1,17 +1,17 @@
 """Compare the relay's end-to-end throughput with the baseline's, with and without a consumer.
 
-After ``whole_way_comparison``, the same number of rounds run at full load, with a two-second warm-up and no cleanup.
+After ``end_to_end_comparison``, the same number of rounds run at full load, with a two-second warm-up and no cleanup.
 The applications commit as fast as possible, but stay at most 200 events ahead of the slowest reader. Otherwise, they
 would take CPU time from the readers and only build a backlog. The readers' progress is checked every 25 ms, so this
 method can't measure more than 8,000 events per second.
 
-The variants are ``full_floor`` and ``full_relay``, plus a ``_no_consumer`` version of each.
+The variants are ``full_baseline`` and ``full_relay``, plus a ``_no_consumer`` version of each.
 
 The figures:
 
 - ``per_s``: Events per second that reach the slowest reader.
 - ``min_per_s``, ``max_per_s``: That rate in the slowest and fastest rounds.
-- ``rate_to_floor``: That rate relative to the floor's.
+- ``rate_to_baseline``: That rate relative to the baseline's.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from __future__ import annotations
 import statistics
 from functools import partial
 
-from loadtest.bench.benchmark import Aim, Options, Results
-from loadtest.bench.whole_way_comparison import Variant
-from loadtest.bench.whole_way_deployment import MAX_BACKLOG, Deployment
-from loadtest.bench.whole_way_floor import FLOOR
-from loadtest.bench.whole_way_processes import RELAY, System, consumer
+from loadtest.bench.benchmark import Options, Results, Target
+from loadtest.bench.end_to_end_baseline import BASELINE
+from loadtest.bench.end_to_end_comparison import Variant
+from loadtest.bench.end_to_end_deployment import MAX_BACKLOG, Deployment
+from loadtest.bench.end_to_end_processes import RELAY, System, consumer
 from loadtest.harness.measuring import interleave, median_ratio
 from loadtest.harness.servers import Services
 
@@ -31,10 +31,12 @@ __all__ = ["VARIANTS", "measure"]
 
 _WARM_UP = 2.0
 _VARIANTS = {
-    "full_floor_no_consumer": Variant(FLOOR._replace(consumer=None), "full_floor_no_consumer", "a minimal outbox"),
-    "full_relay_no_consumer": Variant(RELAY._replace(consumer=None), "full_floor_no_consumer", "only clients read"),
-    "full_floor": Variant(FLOOR, "full_floor", "a minimal outbox and inbox"),
-    "full_relay": Variant(RELAY._replace(consumer=consumer), "full_floor", "a default consumer"),
+    "full_baseline_no_consumer": Variant(
+        BASELINE._replace(consumer=None), "full_baseline_no_consumer", "a minimal outbox"
+    ),
+    "full_relay_no_consumer": Variant(RELAY._replace(consumer=None), "full_baseline_no_consumer", "only clients read"),
+    "full_baseline": Variant(BASELINE, "full_baseline", "a minimal outbox and inbox"),
+    "full_relay": Variant(RELAY._replace(consumer=consumer), "full_baseline", "a default consumer"),
 }
 VARIANTS = {name: f"{variant.what}, at full load" for name, variant in _VARIANTS.items()}
 
@@ -57,9 +59,11 @@ def measure(services: Services, options: Options, seconds: float) -> Results:
     return Results(
         settings={"rounds": rounds, "seconds": seconds, "max_backlog": MAX_BACKLOG},
         variants=variants,
-        aims={
-            "rate_to_floor": Aim(variants["full_relay"]["rate_to_floor"], "at least", 0.6),
-            "no_consumer_rate_to_floor": Aim(variants["full_relay_no_consumer"]["rate_to_floor"], "at least", 0.6),
+        targets={
+            "rate_to_baseline": Target(variants["full_relay"]["rate_to_baseline"], "at least", 0.6),
+            "no_consumer_rate_to_baseline": Target(
+                variants["full_relay_no_consumer"]["rate_to_baseline"], "at least", 0.6
+            ),
         },
         figures={"lost_or_doubled": lost_or_doubled},
     )
@@ -70,5 +74,5 @@ def _summarize(rates: list[float], baseline: list[float]) -> dict[str, float]:
         "per_s": statistics.median(rates),
         "min_per_s": min(rates),
         "max_per_s": max(rates),
-        "rate_to_floor": median_ratio(rates, baseline),
+        "rate_to_baseline": median_ratio(rates, baseline),
     }

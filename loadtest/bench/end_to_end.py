@@ -1,11 +1,11 @@
 """Measure end-to-end throughput from commit to cleanup, and find the stage that saturates first.
 
-1. ``whole_way_processes``: the applications, the consumer and the worker.
-2. ``whole_way_deployment``: runs them together with a hub and its clients, and watches the backlog of each stage.
-3. ``whole_way_rule``: decides whether a rate is sustained, and which one to try next.
-4. ``whole_way_floor``: the baseline, a minimal system with the same stages.
-5. ``whole_way_comparison``: compares latency and CPU time with that baseline, with and without a consumer.
-6. ``whole_way_full_load``: compares throughput in the same way.
+1. ``end_to_end_processes``: the applications, the consumer and the worker.
+2. ``end_to_end_deployment``: runs them together with a hub and its clients, and watches the backlog of each stage.
+3. ``end_to_end_rule``: decides whether a rate is sustained, and which one to try next.
+4. ``end_to_end_baseline``: the baseline, a minimal system with the same stages.
+5. ``end_to_end_comparison``: compares latency and CPU time with that baseline, with and without a consumer.
+6. ``end_to_end_full_load``: compares throughput in the same way.
 
 To keep runs short, rows expire after a few seconds and cleanup runs every second, with the default ``cleanup_batch``
 and ``cleanup_share``. Keeping up here is equivalent to a daily cleanup deleting a day's rows within a day. However, a
@@ -18,11 +18,11 @@ effect.
 
 from __future__ import annotations
 
-from loadtest.bench import binary_log, whole_way_comparison, whole_way_full_load
-from loadtest.bench.benchmark import Aim, Benchmark, Options, Results
-from loadtest.bench.whole_way_deployment import WARM_UP, Deployment
-from loadtest.bench.whole_way_processes import APPLICATIONS, DATA_BYTES, RETENTION, ROOMS, THREADS
-from loadtest.bench.whole_way_rule import TOLERANCE, Limit, Trial, find_limit
+from loadtest.bench import binary_log, end_to_end_comparison, end_to_end_full_load
+from loadtest.bench.benchmark import Benchmark, Options, Results, Target
+from loadtest.bench.end_to_end_deployment import WARM_UP, Deployment
+from loadtest.bench.end_to_end_processes import APPLICATIONS, DATA_BYTES, RETENTION, ROOMS, THREADS
+from loadtest.bench.end_to_end_rule import TOLERANCE, Limit, Trial, find_limit
 from loadtest.harness.servers import Services
 from zzol_relay import Settings
 
@@ -38,8 +38,8 @@ _INBOX = "zzol_inbox_event"
 def _run(services: Services, options: Options) -> Results:
     seconds = options.seconds or options.choose(0.5, 8.0)
     warm_up = options.choose(0.0, WARM_UP)
-    comparison = whole_way_comparison.measure(services, options, seconds / 2)
-    full_load = whole_way_full_load.measure(services, options, seconds / 2)
+    comparison = end_to_end_comparison.measure(services, options, seconds / 2)
+    full_load = end_to_end_full_load.measure(services, options, seconds / 2)
     with Deployment(services) as deployment:
         plain = _plain(services, deployment, seconds / 3)
         guess = deployment.guess_rate(seconds / 3)
@@ -67,18 +67,18 @@ def _run(services: Services, options: Options) -> Results:
     # Subtract the row that the application and the handler would each write even without the relay.
     outbox_bytes = logged[_OUTBOX] / events - plain["binlog_bytes"]
     consumer_bytes = logged[_INBOX] / events - plain["binlog_bytes"]
-    aims = {
-        "ratio_to_plain": Aim(highest / plain["per_s"], "at least", 0.04),
-        "night_cleanup_ratio": Aim(night["cleaned_events_per_s"] / limit.held.rate, "at least", 2.0),
-        "binlog_bytes": Aim(outbox_bytes + consumer_bytes, "at most", 5600),
-        "lost_or_doubled": Aim(lost_or_doubled, "at most", 0),
-        **comparison.aims,
-        **full_load.aims,
+    targets = {
+        "ratio_to_plain": Target(highest / plain["per_s"], "at least", 0.04),
+        "night_cleanup_ratio": Target(night["cleaned_events_per_s"] / limit.held.rate, "at least", 2.0),
+        "binlog_bytes": Target(outbox_bytes + consumer_bytes, "at most", 5600),
+        "lost_or_doubled": Target(lost_or_doubled, "at most", 0),
+        **comparison.targets,
+        **full_load.targets,
     }
     names = {}
     if not options.quick:
         names["gives_way_first"] = limit.failed.weakest
-        aims["cleanup_gives_way_first"] = Aim(limit.failed.weakest == "cleanup", "at most", 0)
+        targets["cleanup_gives_way_first"] = Target(limit.failed.weakest == "cleanup", "at most", 0)
     settings = Settings.load()
     return Results(
         settings={
@@ -102,7 +102,7 @@ def _run(services: Services, options: Options) -> Results:
             **comparison.variants,
             **full_load.variants,
         },
-        aims=aims,
+        targets=targets,
         figures={"per_s": highest},
         names=names,
     )
@@ -121,7 +121,7 @@ def _figures(trial: Trial) -> dict[str, float]:
 
 
 BENCHMARK = Benchmark(
-    "whole_way",
+    "end_to_end",
     "the highest rate from the commit to the cleanup, and the stage that gives way first",
     _run,
     {
@@ -130,10 +130,10 @@ BENCHMARK = Benchmark(
         "too_high": "a backlog grows",
         "half": "half the highest rate",
         "night": "the same beside a long cleanup",
-        **whole_way_comparison.VARIANTS,
-        **whole_way_full_load.VARIANTS,
+        **end_to_end_comparison.VARIANTS,
+        **end_to_end_full_load.VARIANTS,
     },
     database_options=("log-bin=binlog", "sync-binlog=1", "binlog-format=ROW"),
-    second_table=tuple(whole_way_comparison.VARIANTS),
-    groups=(tuple(whole_way_full_load.VARIANTS),),
+    second_table=tuple(end_to_end_comparison.VARIANTS),
+    groups=(tuple(end_to_end_full_load.VARIANTS),),
 )

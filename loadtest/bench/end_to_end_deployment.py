@@ -12,9 +12,7 @@ from typing import Any, Self
 import redis
 from sqlalchemy import inspect, text
 
-from loadtest.bench.outbox_rows import Rows, add_rows
-from loadtest.bench.probes import TIMEOUT, cpu_seconds_of, wait_until
-from loadtest.bench.whole_way_processes import (
+from loadtest.bench.end_to_end_processes import (
     APPLICATIONS,
     CLEANUP_EVERY,
     RELAY,
@@ -24,7 +22,9 @@ from loadtest.bench.whole_way_processes import (
     Load,
     System,
 )
-from loadtest.bench.whole_way_rule import Sample, Trial, growth_of
+from loadtest.bench.end_to_end_rule import Sample, Trial, growth_of
+from loadtest.bench.outbox_rows import Rows, add_rows
+from loadtest.bench.probes import TIMEOUT, cpu_seconds_of, wait_until
 from loadtest.harness.hub_processes import KEY, Received, clients
 from loadtest.harness.servers import Services
 from zzol_relay.base.database.row_status import Status

@@ -1,12 +1,12 @@
-"""The benchmark of the whole way names the stage that is too slow, and no other."""
+"""The end-to-end benchmark names the stage that is too slow, and no other."""
 
 import pytest
 
 from loadtest.bench import binary_log
-from loadtest.bench.whole_way import BENCHMARK
-from loadtest.bench.whole_way_deployment import MAX_BACKLOG, Deployment
-from loadtest.bench.whole_way_floor import FLOOR
-from loadtest.bench.whole_way_rule import TOLERANCE, Sample, Trial, find_limit, growth_of
+from loadtest.bench.end_to_end import BENCHMARK
+from loadtest.bench.end_to_end_baseline import BASELINE
+from loadtest.bench.end_to_end_deployment import MAX_BACKLOG, Deployment
+from loadtest.bench.end_to_end_rule import TOLERANCE, Sample, Trial, find_limit, growth_of
 from loadtest.harness.servers import Services
 
 pytestmark = pytest.mark.load
@@ -86,7 +86,7 @@ def test_the_benchmark_sees_a_slow_cleanup_and_a_slow_consumer_on_real_servers()
 @pytest.mark.release
 @pytest.mark.timeout(120)
 def test_the_full_load_waits_for_a_slow_consumer_and_reports_its_rate():
-    with Services("mariadb") as services, Deployment(services, FLOOR, continuous_cleanup=False) as deployment:
+    with Services("mariadb") as services, Deployment(services, BASELINE, continuous_cleanup=False) as deployment:
         with services.engine.begin() as connection:
             connection.exec_driver_sql("CREATE TRIGGER slow BEFORE INSERT ON bench_result FOR EACH ROW DO SLEEP(0.1)")
         rate = deployment.run_at_full_load(seconds=2, warm_up=0)

@@ -1,27 +1,27 @@
-"""Compares the relay's end-to-end latency and CPU time with those of the floor, at one steady rate.
+"""Compares the relay's end-to-end latency and CPU time with those of the baseline, at one steady rate.
 
 Each measurement starts a new deployment on empty tables, so that no variant pays for another's background work.
 
-``whole_way`` compares the relay with a minimal baseline, called the *floor*, at 85 events per second across 200
-channels. The floor inserts an outbox row, sends it with ``XADD`` after the commit, and marks it as published in a
+``end_to_end`` compares the relay with a minimal baseline, at 85 events per second across 200
+channels. The baseline inserts an outbox row, sends it with ``XADD`` after the commit, and marks it as published in a
 second transaction. It includes a ``websockets.broadcast`` server, a consumer with an inbox and one transaction per
 event, and a worker that polls and deletes rows. It has no ordering, leases or loss recovery.
 
 The variants:
 
-- ``relay_no_consumer``: readers: one client per channel; baseline: ``floor_no_consumer``
-- ``relay``: readers: the clients and a consumer with default options; baseline: ``floor``
-- ``linger``: readers: the clients and a consumer with ``linger=0.025``; baseline: ``floor``
+- ``relay_no_consumer``: readers: one client per channel; baseline: ``baseline_no_consumer``
+- ``relay``: readers: the clients and a consumer with default options; baseline: ``baseline``
+- ``linger``: readers: the clients and a consumer with ``linger=0.025``; baseline: ``baseline``
 
-Every figure ending in ``_to_floor`` is the relay's result divided by the floor's result in the same round.
+Every figure ending in ``_to_baseline`` is the relay's result divided by the baseline's result in the same round.
 
 The figures:
 
-- ``cpu_to_floor``: CPU time per event in the database, Redis and all processes except clients. Includes background work
-  and one final cleanup.
-- ``client_p50_to_floor``: Median time from when a transaction was due to start until the client receives its event. A
-  late start therefore counts as latency.
-- ``consumer_p50_to_floor``: Median latency from the same start until the handler inserts its row, before committing.
+- ``cpu_to_baseline``: CPU time per event in the database, Redis and all processes except clients. Includes background
+  work and one final cleanup.
+- ``client_p50_to_baseline``: Median time from when a transaction was due to start until the client receives its event.
+  A late start therefore counts as latency.
+- ``consumer_p50_to_baseline``: Median latency from the same start until the handler inserts its row, before committing.
 
 Variants run one at a time, with new processes and empty tables. Each warms up for three seconds, then measures for four
 seconds, or half of ``--seconds`` if you set it. Figures are medians across the rounds (three by default). Disregard the
@@ -34,11 +34,11 @@ import statistics
 from functools import partial
 from typing import NamedTuple
 
-from loadtest.bench.benchmark import Aim, Options, Results
+from loadtest.bench.benchmark import Options, Results, Target
 from loadtest.bench.consume_process import LINGER
-from loadtest.bench.whole_way_deployment import Deployment
-from loadtest.bench.whole_way_floor import FLOOR
-from loadtest.bench.whole_way_processes import RELAY, ROOMS, System, consumer
+from loadtest.bench.end_to_end_baseline import BASELINE
+from loadtest.bench.end_to_end_deployment import Deployment
+from loadtest.bench.end_to_end_processes import RELAY, ROOMS, System, consumer
 from loadtest.harness.measuring import interleave, median_ratio
 from loadtest.harness.servers import Services
 
@@ -48,9 +48,9 @@ _RATE = 85.0
 _WARM_UP = ROOMS / _RATE + 0.5
 """Long enough to exclude each channel's first event, which also creates its sequence counter and checkpoint."""
 _RATIOS = {
-    "cpu_to_floor": "cpu_ms_per_event.all",
-    "client_p50_to_floor": "client_p50_ms",
-    "consumer_p50_to_floor": "consumer_p50_ms",
+    "cpu_to_baseline": "cpu_ms_per_event.all",
+    "client_p50_to_baseline": "client_p50_ms",
+    "consumer_p50_to_baseline": "consumer_p50_ms",
 }
 
 _Figures = dict[str, float]
@@ -65,11 +65,11 @@ class Variant(NamedTuple):
 
 
 _VARIANTS = {
-    "floor_no_consumer": Variant(FLOOR._replace(consumer=None), "floor_no_consumer", "a minimal outbox"),
-    "relay_no_consumer": Variant(RELAY._replace(consumer=None), "floor_no_consumer", "only clients read"),
-    "floor": Variant(FLOOR, "floor", "a minimal outbox and inbox"),
-    "relay": Variant(RELAY._replace(consumer=consumer), "floor", "a default consumer"),
-    "linger": Variant(RELAY._replace(consumer=partial(consumer, linger=LINGER)), "floor", f"linger={LINGER}"),
+    "baseline_no_consumer": Variant(BASELINE._replace(consumer=None), "baseline_no_consumer", "a minimal outbox"),
+    "relay_no_consumer": Variant(RELAY._replace(consumer=None), "baseline_no_consumer", "only clients read"),
+    "baseline": Variant(BASELINE, "baseline", "a minimal outbox and inbox"),
+    "relay": Variant(RELAY._replace(consumer=consumer), "baseline", "a default consumer"),
+    "linger": Variant(RELAY._replace(consumer=partial(consumer, linger=LINGER)), "baseline", f"linger={LINGER}"),
 }
 VARIANTS = {name: variant.what for name, variant in _VARIANTS.items()}
 
@@ -96,11 +96,11 @@ def measure(services: Services, options: Options, seconds: float) -> Results:
     return Results(
         settings={"rounds": rounds, "seconds": seconds, "per_s": _RATE, "linger": LINGER},
         variants=variants,
-        aims={
-            "cpu_to_floor": Aim(variants["relay"]["cpu_to_floor"], "at most", 2.7),
-            "linger_cpu_to_floor": Aim(variants["linger"]["cpu_to_floor"], "at most", 2.0),
+        targets={
+            "cpu_to_baseline": Target(variants["relay"]["cpu_to_baseline"], "at most", 2.7),
+            "linger_cpu_to_baseline": Target(variants["linger"]["cpu_to_baseline"], "at most", 2.0),
             # A variant that falls behind leaves work unmeasured, so its CPU time looks too low.
-            "slowest_p50_ms": Aim(slowest, "at most", 100),
+            "slowest_p50_ms": Target(slowest, "at most", 100),
         },
         figures={"lost_or_doubled": lost_or_doubled},
     )

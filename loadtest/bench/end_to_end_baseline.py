@@ -1,6 +1,6 @@
-"""The baseline for ``bench whole_way``: a minimal outbox and inbox, without ordering, leases or loss recovery.
+"""The baseline for ``bench end_to_end``: a minimal outbox and inbox, without ordering, leases or loss recovery.
 
-Each process handles the same control messages as its counterpart in ``whole_way_processes``.
+Each process handles the same control messages as its counterpart in ``end_to_end_processes``.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ import redis
 from sqlalchemy import Engine, bindparam, create_engine, text
 from sqlalchemy.orm import Session
 
-from loadtest.bench.whole_way_processes import ORDER, RETENTION, THREADS, Application, Handler, System
+from loadtest.bench.end_to_end_processes import ORDER, RETENTION, THREADS, Application, Handler, System
 from loadtest.harness.hub_processes import KEY, PLAIN, broadcast_server
 
-__all__ = ["FLOOR"]
+__all__ = ["BASELINE"]
 
 _POLL_INTERVAL = 0.5
 _CLEANUP_BATCH = 500
@@ -74,13 +74,13 @@ def consumer(pipe: Connection, number: int, database_url: str, redis_url: str) -
 
     def read() -> None:
         while True:
-            reply: Any = client.xreadgroup(_GROUP, "floor", {KEY: ">"}, count=100, block=1000)
+            reply: Any = client.xreadgroup(_GROUP, "baseline", {KEY: ">"}, count=100, block=1000)
             for _, entries in reply:
                 for _, fields in entries:
                     handle_once(fields)
                 client.xack(KEY, _GROUP, *(entry_id for entry_id, _ in entries))
 
-    threading.Thread(target=read, name="floor", daemon=True).start()
+    threading.Thread(target=read, name="baseline", daemon=True).start()
     handler.serve(pipe)
 
 
@@ -129,7 +129,7 @@ def _create_tables(engine: Engine) -> None:
         )
 
 
-FLOOR = System(
+BASELINE = System(
     create_tables=_create_tables,
     application=application,
     hub=broadcast_server,
