@@ -161,6 +161,7 @@ pytest_runtest_call = pytest_runtest_setup
 
 @pytest.fixture(scope="session")
 def _databases() -> Iterator[Databases]:
+    """The database servers that all tests in this process share."""
     databases = Databases(_MYSQL_ROOT)
     yield databases
     databases.stop()
@@ -168,6 +169,7 @@ def _databases() -> Iterator[Databases]:
 
 @pytest.fixture(scope="session", params=["mariadb", "mysql", "maria11"])
 def _database_kind(request: pytest.FixtureRequest) -> str:
+    """The kind of database server that the test runs on."""
     # With session scope, pytest runs all tests of one server before those of the other.
     kind: str = request.param
     return kind
@@ -285,6 +287,7 @@ class _SharedRedis:
 
 @pytest.fixture(scope="session")
 def _shared_redis() -> Iterator[dict[str, _SharedRedis]]:
+    """The Redis servers that all tests in this process share, by kind."""
     shared: dict[str, _SharedRedis] = {}
     yield shared
     for each in shared.values():
@@ -421,6 +424,7 @@ def make_worker(engine: Engine, make_relay: Any) -> Callable[..., Relay]:
 
 @pytest.fixture
 def worker(make_worker: Callable[..., Relay]) -> Relay:
+    """A worker relay from ``make_worker``, with its default settings."""
     return make_worker()
 
 
@@ -476,11 +480,13 @@ def admin(visit: Callable[..., Visitor]) -> Visitor:
 
 @pytest.fixture(scope="module")
 def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
+    """A certificate authority that issues certificates for TLS tests."""
     return Authority(tmp_path_factory.mktemp("tls"))
 
 
 @pytest.fixture
 def session(engine: Engine) -> Iterator[Session]:
+    """A SQLAlchemy session on ``engine``."""
     with Session(engine) as session:
         yield session
 

@@ -22,12 +22,13 @@ from zzol_relay import Relay, migrate
 
 @pytest.fixture(scope="session")
 def _database_kind() -> str:
-    # The alerts do not depend on the kind of server.
+    """Only MariaDB, because the alerts do not depend on the kind of server."""
     return "mariadb"
 
 
 @pytest.fixture
 def prometheus(tmp_path, monkeypatch):
+    """Prometheus's ``promtool``, which evaluates the alert rules."""
     if shutil.which("promtool") is None:
         skip_or_fail("no promtool on PATH; loadtest/harness/prepare.sh installs it")
     # On a busy machine, a scrape must not take a slow database for a dead one.

@@ -14,7 +14,7 @@ from zzol_relay.embedded import RedisServer
 
 @pytest.fixture(scope="session")
 def _database_kind() -> str:
-    # The pages do not depend on the kind of server.
+    """Only MariaDB, because the pages do not depend on the kind of server."""
     return "mariadb"
 
 

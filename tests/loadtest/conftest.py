@@ -5,5 +5,5 @@ import pytest
 
 @pytest.fixture(scope="session")
 def _database_kind() -> str:
-    # Clients see no difference between the servers.
+    """Only MariaDB, because clients see no difference between the servers."""
     return "mariadb"

@@ -9,6 +9,7 @@ from tests.support.server import KEYS, Server
 
 @pytest.fixture
 def server_env(database_url, redis_server) -> dict[str, str]:
+    """The environment for ``zzol-relay serve``: the test's database, Redis and keys."""
     return {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url, **KEYS}
 
 

@@ -16,5 +16,6 @@ async def plain(sqlite_engine, make_relay, request):
 
 @pytest.fixture
 def relay(plain):
+    """The ``plain`` relay, with the event types of the ``room`` stream declared."""
     plain.declare("room", joined=Joined, left=Left, rolled=Rolled, closed=None)
     return plain

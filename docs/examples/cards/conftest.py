@@ -33,6 +33,7 @@ def no_old_timers() -> None:
 
 @pytest.fixture(scope="session")
 def zzol_app() -> object:
+    """The application that the test players connect to."""
     from app import app
 
     return app

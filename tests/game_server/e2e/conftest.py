@@ -7,5 +7,5 @@ from tests.support.chromium import _chromium, browser  # noqa: F401 - fixtures
 
 @pytest.fixture(scope="session")
 def _database_kind() -> str:
-    # Clients see no difference between the servers.
+    """Only MariaDB, because clients see no difference between the servers."""
     return "mariadb"

@@ -6,6 +6,7 @@ from tests.support.tabs import each_browser, tab  # noqa: F401 - fixtures
 
 @pytest.fixture
 async def http():
+    """An HTTP client session."""
     async with http_session() as session:
         yield session
 

@@ -28,7 +28,7 @@ HERE = Path(__file__).parent
 
 @pytest.fixture(scope="session")
 def _database_kind() -> str:
-    # Clients see no difference between the servers.
+    """Only MariaDB, because clients see no difference between the servers."""
     return "mariadb"
 
 
@@ -83,6 +83,7 @@ def clients(_drivers, start, proxy) -> Iterator[Clients]:
 
 @pytest.fixture
 def port() -> int:
+    """A free TCP port."""
     return free_port()
 
 
