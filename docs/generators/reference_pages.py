@@ -1,4 +1,4 @@
-"""Makes the reference of commands, metrics and error codes from the code: ``python -m docs.generators.reference_pages``.
+"""Generates the reference of commands, metrics and error codes: ``python -m docs.generators.reference_pages``.
 
 commands.md is made as a whole. The other pages are written by hand, except for the tables between two comments.
 """
