@@ -88,7 +88,7 @@ def install(
         if faults := _faults(procedures, min(known | wanted), streams):
             raise faults[0].as_error()
         if faults is None:
-            _log.warning("could not try the procedures; run 'zzol-relay check' as a user that may call them")
+            _log.warning("could not test the stored procedures; run 'zzol-relay check' as a user that may call them")
         if doubt := procedures.restore_warning():
             _log.warning("calls of the procedures may fail", extra={"reason": doubt.found, "fix": doubt.steps})
         for each in procedures.weaknesses():
@@ -226,7 +226,9 @@ def _procedures(engine: Engine | AsyncEngine | str, settings: Settings, *, lock:
         if is_missing_table(error):
             raise database.not_migrated() from error
         if lock and is_retryable(error):
-            raise SchemaError("a transaction that has called the procedures stays open; try again later") from error
+            raise SchemaError(
+                "a transaction that called the stored procedures is still open; try again later"
+            ) from error
         raise
     finally:
         database.dispose()

@@ -126,7 +126,7 @@ RELAY = "from zzol_relay import Relay\nbus = Relay('sqlite:///game.db')\n"
         ("worker mygame:relay", RELAY, 2, "mygame has no 'relay'; try mygame:bus"),
         ("worker mygame:app", "app = 1", 2, "mygame:app is not a Relay"),
         ("worker mygame:relay", "import my", 1, 'mygame.py", line 1'),
-        ("worker mygame:bus", RELAY + "bus.stop()", 2, "leave that to the worker"),
+        ("worker mygame:bus", RELAY + "bus.stop()", 2, "because the worker starts the relay"),
         ("--key-prefix other worker mygame:bus", RELAY, 2, "remove --key-prefix"),
     ],
 )

@@ -65,7 +65,7 @@ def test_a_consumer_continues_when_its_privileges_return(
     add_numbers(redis_client, "A", [2, 3])
     add_numbers(redis_client, "B", [1])
     add_replays(engine, [("C", 1)])
-    wait_until(lambda: "could not note a failed attempt" in caplog.text)
+    wait_until(lambda: "could not record a failed attempt" in caplog.text)
 
     execute(engine, f"GRANT {privileges} ON `{url.database}`.* TO {user}")
     effects.wait_for(5)

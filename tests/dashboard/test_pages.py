@@ -125,7 +125,7 @@ def test_a_bug_shows_an_error_page_and_is_logged(producer, admin, monkeypatch, c
     assert "The dashboard hit an unexpected error" in answer.text
     assert "s3cret" not in answer.text
     assert answer.headers["Content-Security-Policy"] == POLICY
-    assert "a page of the dashboard failed" in caplog.text
+    assert "a dashboard page failed" in caplog.text
 
 
 @pytest.mark.extended

@@ -361,7 +361,7 @@ def test_a_consumer_continues_when_its_privileges_return(project, configure, eng
     execute(engine, f"REVOKE INSERT, UPDATE ON `{url.database}`.* FROM {user}")
     change_user(engine, url, "ACCOUNT UNLOCK")
     add_numbers(redis_client, "A", range(2, 6))
-    wait_until(lambda: "could not note a failed attempt" in caplog.text)
+    wait_until(lambda: "could not record a failed attempt" in caplog.text)
 
     execute(engine, f"GRANT INSERT, UPDATE ON `{url.database}`.* TO {user}")
     wait_until(lambda: names(engine) == ALL)

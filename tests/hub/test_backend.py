@@ -416,7 +416,7 @@ def test_the_backend_must_fit_the_hub(sqlite_engine, make_relay):
         ({"rules": {"room": Rules(subscribe="backend")}}, "has no URL for subscribe"),
         ({"backend": Backend(secret=SECRET, subscribe=URL)}, "no stream has"),
         ({"backend": backend, "rpc": print}, "not both"),
-        ({"backend": Backend(secret=SECRET, rpc=URL, timeout="10s")}, "below the limit command_timeout"),
+        ({"backend": Backend(secret=SECRET, rpc=URL, timeout="10s")}, "shorter than the command_timeout limit"),
     ):
         with pytest.raises(ConfigurationError, match=said):
             relay.hub("room", tokens=TOKENS, **options)

@@ -240,7 +240,7 @@ async def test_our_commands_print_an_error_of_render_without_the_data(serve, red
 
 
 def test_a_recorded_event_cannot_be_latest_only(sqlite_engine, make_relay):
-    with Session(sqlite_engine) as session, pytest.raises(InvalidEventError, match="never left out"):
+    with Session(sqlite_engine) as session, pytest.raises(InvalidEventError, match="only direct events can"):
         make_relay(sqlite_engine, start=False).record(session, Event("room:A", "t", latest="cursor"))
 
 

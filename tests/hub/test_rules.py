@@ -145,7 +145,7 @@ async def test_clients_of_the_default_stream_see_the_name_that_they_used(serve, 
     ("options", "said"),
     [
         (lambda: {"rules": {"rooms": Rules()}}, "'rooms' is not one of the streams"),
-        (lambda: {"rules": {"room": {"presence": True}}}, "needs Rules"),
+        (lambda: {"rules": {"room": {"presence": True}}}, "to Rules objects"),
         (lambda: {"default_stream": "lobby"}, "default_stream: 'lobby' is not one"),
         (lambda: {"rules": {"room": Rules(publish="user")}}, "publish=Forward"),
         (lambda: Rules(history=-1), "history: must be at least 0"),

@@ -45,7 +45,7 @@ def test_loops_survive_an_outage_of_the_database(engine, make_relay, database_se
         assert "MySQL" in failure.getMessage(), "the cause"
         assert f"loop={vars(failure)['loop']}" in failure.getMessage()
         assert "[SQL" not in failure.getMessage()
-    ends = [vars(record) for record in caplog.records if "a background loop works again" in record.getMessage()]
+    ends = [vars(record) for record in caplog.records if "a background loop has recovered" in record.getMessage()]
     # A server that is starting may let a loop work, and fail it once more.
     assert {end["failures"] > 0 for end in ends if end["loop"] == "poller-lease"} == {True}
 

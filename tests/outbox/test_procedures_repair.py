@@ -145,7 +145,7 @@ def test_a_dropped_owner_is_named_and_both_repairs_work(engine, caplog):
         sql_api.install(engine, STREAMS)
     # This user may not call them, so it cannot know.
     sql_api.install(plain(create_user(engine, "procedures")), STREAMS)
-    assert "could not try the procedures" in caplog.text
+    assert "could not test the stored procedures" in caplog.text
 
     execute(engine, f"CREATE USER {user} ACCOUNT LOCK")
     for grant in grants:

@@ -74,7 +74,7 @@ async def test_a_player_joins_with_the_state_and_plays(serve, engine, tmp_path):
         ('backend_secret = "hunter2"\n[streams.room]\n' + RPC, "at least 20"),
         (ROOM + RPC + 'secret = "hunter2"', "backend_secret"),
         (ROOM + RPC + 'conect = "x"', "did you mean 'connect'"),
-        (ROOM + RPC + 'timeout = "1m"', "below the limit command_timeout"),
+        (ROOM + RPC + 'timeout = "1m"', "shorter than the command_timeout limit"),
         (ROOM + '[backend]\nrpc = "ftp://a:hunter2@b"', "[backend]: rpc is not an HTTP address"),
         (ROOM + 'subscribe = "backend"', "no URL for subscribe"),
         (ROOM + RPC, "there is no key"),

@@ -119,11 +119,11 @@ async def test_joins_are_recorded_in_a_declared_stream(relay, sqlite_engine):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"inputs": MOVES}, "give the hub publish="),
-        ({"publish": print, "inputs": Roll}, "a model for each stream"),
+        ({"inputs": MOVES}, "the hub has inputs, but clients can't publish"),
+        ({"publish": print, "inputs": Roll}, "must map stream names to models"),
         ({"publish": print, "inputs": {"chat": Roll}}, "'chat' is not one of the streams"),
         ({"publish": print, "inputs": {"room": int}}, "Pydantic's BaseModel"),
-        ({"publish": print, "inputs": {"room": None}}, "a model for each stream"),
+        ({"publish": print, "inputs": {"room": None}}, "must map stream names to models"),
         ({"publish": print, "inputs": MOVES, "binary": True}, "cannot be binary"),
         ({"publish": Forward()}, "clients could publish anything"),
         ({"publish": Forward("rolled"), "inputs": MOVES}, "declared as Rolled"),

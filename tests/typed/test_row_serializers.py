@@ -100,7 +100,7 @@ def test_a_table_that_inherits_the_serializer_warns_too(caplog):
         pass
 
     assert sent(Price, PriceRow(cents=2000)) == {"cents": 20}
-    assert warnings_with("another number or time", caplog)
+    assert warnings_with("a number or time that differs", caplog)
 
 
 @pytest.mark.parametrize(

@@ -318,9 +318,11 @@ class RealTime(Part):
     ) -> dict[str, Callable[[bytes], Any]]:
         """Return the functions that parse client input into models, by stream name."""
         if not isinstance(inputs, Mapping) or None in inputs.values():
-            raise ConfigurationError("inputs needs a model for each stream: inputs={'room': Roll | Cheer}")
+            raise ConfigurationError("inputs must map stream names to models, as in inputs={'room': Roll | Cheer}")
         if inputs and callbacks.publish is None:
-            raise ConfigurationError("inputs are what clients publish: give the hub publish=Forward(), or a callback")
+            raise ConfigurationError(
+                "the hub has inputs, but clients can't publish to it; pass publish=Forward() or a publish callback"
+            )
         for stream in inputs:
             if stream not in rules.by_stream:
                 raise ConfigurationError(f"inputs: {stream!r} is not one of the streams ({', '.join(rules.by_stream)})")

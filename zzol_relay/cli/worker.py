@@ -130,7 +130,7 @@ def _relay_of(application: str, options: Options) -> Relay:
     if options.file:
         unused.append("--config")
     if unused:
-        raise ConfigurationError(f"the application's relay brings its own settings; remove {' and '.join(unused)}")
+        raise ConfigurationError(f"the application's relay has its own settings; remove {' and '.join(unused)}")
     relay = import_relay(application, example="game.consumers")
     process_of(relay).become_worker()
     if consumers := process_of(relay).consumers.declared:

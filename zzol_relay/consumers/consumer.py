@@ -125,10 +125,9 @@ class Consumer:
         chosen = self.session_class
         if chosen is not None and not (isinstance(chosen, type) and issubclass(chosen, base)):
             raise ConfigurationError(
-                f"consumer {self.name!r}: for {self.kind_of_handler} handler,"
-                f" session_class must be a subclass of SQLAlchemy's {base.__name__};"
-                " if you have a sessionmaker, pass its attribute class_;"
-                " with Flask-SQLAlchemy, use zzol_relay.flask.FlaskRelay instead"
+                f"consumer {self.name!r}: for {self.kind_of_handler} handler, session_class must be a subclass of"
+                f" SQLAlchemy's {base.__name__}; if you have a sessionmaker, pass its class_ attribute; with"
+                " Flask-SQLAlchemy, use zzol_relay.flask.FlaskRelay instead"
             )
         for stream in (self.stream, self.dead_letter_stream):
             if stream is not None and not stream.groups:

@@ -424,7 +424,9 @@ class ConsumerRunner:
         self._observe(LoopFailed(self._outages.name, result.reason, delay))
         if attempts == 1:
             log_fields = {"consumer": self.name, "error": result.reason}
-            _log.warning("something that the consumer needs is unavailable; entries wait", extra=log_fields)
+            _log.warning(
+                "a service that the consumer needs is unavailable; its events will be retried", extra=log_fields
+            )
 
     def _request_refills(self) -> None:
         for key in self._lanes.buffer.needed_shards():

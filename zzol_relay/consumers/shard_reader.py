@@ -443,7 +443,7 @@ class ShardReader:
         if lease.ours:
             self._loop_monitor.renewed(requested_at)
         else:
-            _log.warning("the lease on a shard ended too early; asking for a new one", extra=self._log_fields)
+            _log.warning("the consumer lost its lease on a shard; requesting a new one", extra=self._log_fields)
 
     async def _take_over(self, idle: float) -> None:
         """Claim all pending entries that have been idle for at least ``idle`` seconds."""

@@ -94,7 +94,7 @@ class Access:
                 " application's login as auth. To allow everybody, use no_auth=True (--no-auth)"
             )
         if login_methods > 1:
-            raise ConfigurationError("passwords, auth and no_auth exclude each other: use one of them")
+            raise ConfigurationError("passwords, auth and no_auth are mutually exclusive; use only one of them")
         for name, value in given.items():
             if len(value) < _MIN_LENGTHS[name]:
                 raise ConfigurationError(f"dashboard {name} has fewer than {_MIN_LENGTHS[name]} characters")

@@ -69,7 +69,7 @@ class ErrorFallback:
         try:
             await self._app(scope, receive, sending)
         except Exception:
-            _log.exception("a page of the dashboard failed", extra={"path": scope.get("path", "")})
+            _log.exception("a dashboard page failed", extra={"path": scope.get("path", "")})
             if began:
                 raise
             await self._respond(scope)(scope, receive, send)

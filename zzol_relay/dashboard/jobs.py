@@ -144,11 +144,11 @@ class Jobs:
         except Exception as error:
             job.error = type(error).__name__
             job.state = "failed"
-            _log.exception("a job of the dashboard failed", extra={"job": job.id, "moved": job.moved})
+            _log.exception("a dashboard job failed", extra={"job": job.id, "moved": job.moved})
             if not started.done():
                 started.set_exception(error)
         job.ended = time.time()
-        _log.info("a job of the dashboard ended", extra={"job": job.id, "state": job.state, "moved": job.moved})
+        _log.info("a dashboard job ended", extra={"job": job.id, "state": job.state, "moved": job.moved})
         # Record the end only after updating job.state, so that this process accepts a new job by the time other
         # processes show this job as finished.
         _write_end(audit, job)

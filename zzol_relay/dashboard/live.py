@@ -77,7 +77,7 @@ class Live:
             try:
                 await self.latest()
             except Exception:
-                _log.exception("the dashboard could not take a sample; it tries again")
+                _log.exception("the dashboard could not refresh its overview; retrying")
             async with self._changed.get():
                 self._changed.get().notify_all()
             await asyncio.sleep(self.sample_interval())

@@ -109,7 +109,7 @@ def _saved(instance: Any, created: bool, using: str, **signal: Any) -> None:
     except Exception as error:
         if is_interruption(error):
             raise
-        _log.warning("could not tell whether a user may still log in", extra={"error": type(error).__name__})
+        _log.warning("could not check whether a user may still log in", extra={"error": type(error).__name__})
         return
     if is_shut_out:
         after_commit(connections[using], _reconnect, _user_id(instance))

@@ -81,9 +81,9 @@ def _require_available(store: Any, session_key: str) -> None:
         return
     except Exception as error:
         # The error's text may contain the session key, which is a secret.
-        raise SessionStoreError(f"the store of the sessions does not answer: {type(error).__name__}") from None
+        raise SessionStoreError(f"Django's session store is unavailable: {type(error).__name__}") from None
     if is_silent:
-        raise SessionStoreError("the cache of the sessions does not answer")
+        raise SessionStoreError("Django's session cache is unavailable")
 
 
 def _require_readable_file(store: Any, session_key: str) -> None:

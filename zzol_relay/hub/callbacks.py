@@ -41,7 +41,9 @@ class Callbacks:
     def __post_init__(self) -> None:
         for name in ("unsubscribe", "send"):
             if inspect.iscoroutinefunction(getattr(self, name)):
-                raise ConfigurationError(f"{name} must be a plain def, not async def: it can use relay.publish_soon()")
+                raise ConfigurationError(
+                    f"{name} must be a plain def, not async def; to publish from it, call relay.publish_soon()"
+                )
         warn_if_async(unsubscribe=self.unsubscribe, send=self.send, render=self.render)
 
 

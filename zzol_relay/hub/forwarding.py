@@ -52,7 +52,9 @@ class Forward:
         except InvalidEventError as error:
             raise ConfigurationError(f"Forward needs the type of its events: {error}") from None
         if inspect.iscoroutinefunction(self.allow) or not (self.allow is None or callable(self.allow)):
-            raise ConfigurationError("allow must be a plain def, not async def; to wait, write a callback for publish")
+            raise ConfigurationError(
+                "Forward's allow must be a plain def, not async def; for an async check, use a publish callback instead"
+            )
         warn_if_async(allow=self.allow)
 
 
@@ -106,7 +108,7 @@ class Forwarder:
         allowed = True if allow is None else allow(member)
         if allowed is not True:
             if inspect.isawaitable(allowed):
-                raise ConfigurationError("allow must return its answer at once; to wait, write a callback for publish")
+                raise ConfigurationError("Forward's allow function can't be async; use a publish callback instead")
             if not allowed:
                 raise RefusedError("permission denied")
         if rules.show_sender:

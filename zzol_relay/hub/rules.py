@@ -127,7 +127,9 @@ class Rulebook:
         binary: bool = False,
     ) -> None:
         if not isinstance(rules, Mapping) or not all(isinstance(each, Rules) for each in rules.values()):
-            raise ConfigurationError("rules needs Rules for each stream: rules={'room': Rules(presence=True)}")
+            raise ConfigurationError(
+                "rules must map stream names to Rules objects, as in rules={'room': Rules(presence=True)}"
+            )
         for what, name in [*(("rules", name) for name in rules), ("default_stream", default_stream)]:
             if name is not None and name not in streams:
                 raise ConfigurationError(f"{what}: {name!r} is not one of the streams ({', '.join(streams)})")

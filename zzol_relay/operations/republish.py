@@ -154,7 +154,7 @@ class Republisher:
             }
             self._audit.write(actor=actor or process_user(), action="republish", affected=done.restored, detail=detail)
             if search.absent:
-                _log.warning("sent events again that Redis had lost", extra=dataclasses.asdict(done))
+                _log.warning("resent events that Redis had lost", extra=dataclasses.asdict(done))
         return done
 
     def loss(self) -> DataLoss | None:

@@ -28,7 +28,7 @@ def recover_claims(claims: ClaimStore, settings: Settings, observe: Observer, pr
         dead = [uuid.UUID(bytes=each.event_id) for each in attempts if each.retry_in is None]
         recovered = len(attempts) - len(dead)
         if recovered:
-            _log.warning("took events back from a poller that died or hung", extra={"rows": recovered})
+            _log.warning("requeued events that were claimed by a poller that died or hung", extra={"rows": recovered})
             observe(Recovered(recovered))
         for event_id in dead:
             _log.error("event is a dead letter: its pollers died or hung", extra={"event_id": str(event_id)})

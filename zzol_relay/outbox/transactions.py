@@ -154,7 +154,9 @@ class OpenTransaction:
         """Raise ``InvalidEventError`` if an event's ID is already staged, rather than failing later at commit time."""
         row_ids = [self._staged[row.event_id][0] for row in events if row.event_id in self._staged]
         if row_ids and (staged_ids := self.staging.present(self.connection, row_ids)):
-            raise repeated_id(staged_ids.pop(), "waits for the commit; an event is recorded once")
+            raise repeated_id(
+                staged_ids.pop(), "is already waiting for this transaction's commit; an event is recorded once"
+            )
 
     def finish(self) -> None:
         """Write the staged events and forget any rolled-back events.

@@ -282,7 +282,7 @@ class Projection(Mapping[str, S]):
         """
         states = self._shard(entry.key or "").states
         if states is None or not states.remembers(entry.id):
-            raise LookupError(f"the projection {self.name!r} does not remember the entry {entry.id}")
+            raise LookupError(f"the entry {entry.id} is not in the recent history of the projection {self.name!r}")
         return states.recent.get(entry.id)
 
     async def load(self, key: str, *, until: Callable[[S], object] | None = None, timeout: float = 5.0) -> S | None:
@@ -502,7 +502,7 @@ class Projection(Mapping[str, S]):
             timers = () if state is None or self._timers is None else tuple(self._timers(state))
             for timer in timers:
                 if math.isnan(timer.at):
-                    raise ValueError("the time of a timer is not a number")
+                    raise ValueError("a timer's time is NaN")
             return timers
         except CALLBACK_ERRORS as error:
             self._failed("the timers function failed; the channel has no timers until its state changes", error)
@@ -539,4 +539,4 @@ class Projection(Mapping[str, S]):
         self.errors += 1
         self._feed.observe(ListenerFailed(self._feed.stream, repr(error)))
         about = {"projection": self.name, "reason": what}
-        _log.error("a function of a projection failed", exc_info=redacting_exc_info(error, data), extra=about)
+        _log.error("a projection's callback failed", exc_info=redacting_exc_info(error, data), extra=about)

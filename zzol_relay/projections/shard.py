@@ -440,8 +440,8 @@ class ProjectionShard(Generic[S]):
         come from an unfinished resharding, and all of its states must be kept.
         """
         _log.error(
-            "Redis has a snapshot from before a change of shards; the states of channels that were moved are computed"
-            " anew from the events that the stream still has",
+            "Redis has a snapshot from before a change of shards; the states of channels that were moved are rebuilt"
+            " from the events that the stream still has",
             extra={"key": self.key},
         )
         # The outbox will resend the events of the channels that moved to this shard. Their former entry IDs are below
@@ -495,7 +495,7 @@ class ProjectionShard(Generic[S]):
         if is_other_type(states.quarantined, len(states.by_key)):
             raise ConfigurationError(
                 f"the snapshot of the projection {context.name!r} does not fit its state: {invalid.error}. Give new"
-                " fields a default, or raise its version to compute the states anew from what the stream still has"
+                " fields a default, or raise its version to rebuild the states from what the stream still has"
             )
         _log.error(
             "saved states do not fit their type; their channels ignore all events until you repair them",

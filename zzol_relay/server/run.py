@@ -168,7 +168,7 @@ def _stop_on_signal() -> asyncio.Event:
     window: asyncio.Task[None] | None = None
 
     def end(why: str) -> None:
-        _log.error("stopping at once; other servers take over", extra={"why": why})
+        _log.error("exiting without a graceful shutdown; other servers take over", extra={"why": why})
         os._exit(1)
 
     def stop() -> None:

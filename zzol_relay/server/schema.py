@@ -32,7 +32,7 @@ def install(settings: Settings, config: Config) -> None:
         except LostGrantsError:
             require(settings, config)
     if changes:
-        _log.info("changed the database", extra={"changes": "; ".join(changes)})
+        _log.info("updated the relay's tables or stored procedures", extra={"changes": "; ".join(changes)})
 
 
 def problems(settings: Settings, config: Config) -> list[Fault]:

@@ -399,7 +399,7 @@ class Subscription:
             except CALLBACK_ERRORS as error:
                 self._count(error)
                 _log.error(
-                    "a listener raised; it misses this batch",
+                    "a listener raised an exception; this batch won't be redelivered to it",
                     exc_info=redacting_exc_info(error, *(entry.data for entry in entries)),
                     extra={"stream": self.stream, "first": entries[0].id, "entries": len(entries)},
                 )
@@ -412,7 +412,7 @@ class Subscription:
             self._on_loss(loss)
         except CALLBACK_ERRORS as error:
             self._count(error)
-            _log.exception("on_loss raised", extra={"stream": self.stream})
+            _log.exception("the on_loss callback raised an exception", extra={"stream": self.stream})
 
     async def _open_all(self) -> None:
         """Open every shard at its end.

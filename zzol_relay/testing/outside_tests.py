@@ -31,6 +31,6 @@ def _has_tests(case: type[object]) -> bool:
 @functools.cache
 def _warn_once() -> None:
     _log.warning(
-        "publish_uncommitted_for_tests seems to be used outside a test; after a rollback, readers have got events that"
-        " never happened, and can skip real ones"
+        "publish_uncommitted_for_tests seems to be used outside a test; after a rollback, readers will have received"
+        " events that were never committed, and can skip real ones"
     )

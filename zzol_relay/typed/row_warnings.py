@@ -69,9 +69,9 @@ def validated_twice(fields: LogFields) -> None:
 
 def misread(fields: LogFields) -> None:
     _log.warning(
-        "typed handlers get another number or time than the row has, because a serializer of the declared model changes"
-        " it. Unless that is a mask, remove the serializer. To send the formatted value too, make it a computed_field,"
-        " and pass Model.model_validate(row, from_attributes=True) as the data",
+        "typed handlers get a number or time that differs from the row's, because a serializer of the declared model"
+        " changes it. Unless that is a mask, remove the serializer. To send the formatted value too, make it a"
+        " computed_field, and pass Model.model_validate(row, from_attributes=True) as the data",
         extra=fields,
     )
 

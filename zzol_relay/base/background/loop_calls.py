@@ -37,8 +37,8 @@ class OwnerLoop:
             return True
         if len(self._pending) >= _MAX_PENDING_CALLS:
             raise RuntimeError(
-                f"{_MAX_PENDING_CALLS} calls from other threads wait for the event loop already; nothing was changed."
-                " Call less often, or find what blocks the loop"
+                f"{_MAX_PENDING_CALLS} calls from other threads are already waiting for the event loop; nothing was"
+                " changed. Call less often, or find what blocks the loop"
             )
         self._pending.append(None)
         loop.call_soon_threadsafe(self._run, work, args)

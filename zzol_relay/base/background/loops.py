@@ -93,7 +93,7 @@ class LoopHealth:
         if self.failures:
             failures = self.failures
             self.failures = 0
-            self._log.info("a background loop works again", extra={"loop": self.name, **about, "failures": failures})
+            self._log.info("a background loop has recovered", extra={"loop": self.name, **about, "failures": failures})
 
     def _outage_of(self, error: BaseException) -> str:
         """Return a one-line description if the error is an outage, or an empty string otherwise."""

@@ -85,7 +85,9 @@ def tag_fields(tags: Mapping[str, str]) -> Fields:
     try:
         text = msgspec.json.encode(dict(tags))
     except UnicodeError:
-        raise InvalidEventError("tags", "a name or a value has half a surrogate pair") from None
+        raise InvalidEventError(
+            "tags", "a name or a value contains a lone surrogate, which UTF-8 can't encode"
+        ) from None
     if len(text) > _MAX_TAGS_BYTES:
         raise InvalidEventError("tags", f"{len(text)} bytes of JSON are over the limit of {_MAX_TAGS_BYTES}")
     return ("publicationtags", text) if tags else ()

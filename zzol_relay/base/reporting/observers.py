@@ -51,7 +51,7 @@ class Observers:
                 if is_interruption(error) and not is_stray_cancellation:
                     raise
                 self.errors += 1
-                _log.exception("an observer raised", extra={"telemetry_event": type(event).__name__})
+                _log.exception("an observer raised an exception", extra={"telemetry_event": type(event).__name__})
 
 
 class Counters:

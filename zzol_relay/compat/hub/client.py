@@ -96,7 +96,9 @@ class AttachClient(Client):
         A server-side subscription is refused instead, to keep ``Hub.subscribe`` from adding a member.
         """
         if "subscribe" in reply.get("push", ()):
-            raise RefusedError("an attach client chooses its room itself", ErrorCode.NOT_AVAILABLE)
+            raise RefusedError(
+                "clients of the attach protocol can't be subscribed from the server", ErrorCode.NOT_AVAILABLE
+            )
 
     def send_now(self, *messages: bytes) -> bool:
         """Write and flush the messages. Return False if the client is closed."""

@@ -241,7 +241,7 @@ class FailurePolicy:
             delay = _MIN_DELAY_SECONDS
         reason = self._recorder.text(received, error)
         log_fields = {"consumer": self._consumer.name, "entry_id": received.id, "stream_key": received.key}
-        _log.info("an event waits, as its handler has asked", extra={**log_fields, "again_in": delay, "reason": reason})
+        _log.info("a handler asked to retry an event later", extra={**log_fields, "again_in": delay, "reason": reason})
         return LaneResult(batch, FailureKind.ASKED_TO_WAIT, reason, alone=True, retry_in=delay)
 
     async def _store_outcome(self, batch: LaneBatch, work: _Work) -> LaneResult:

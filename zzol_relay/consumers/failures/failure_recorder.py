@@ -43,7 +43,7 @@ class FailureRecorder:
             return await self._store(received, report, retry_in)
         except Exception as problem:
             event_id = "" if received.entry is None else received.entry.event_id
-            log_failure(_log, "could not note a failed attempt", problem, event_id=event_id)
+            log_failure(_log, "could not record a failed attempt in the database", problem, event_id=event_id)
             return True
 
     async def record_if_early(self, received: Received, error: Exception, min_delay: float) -> float:
@@ -54,7 +54,7 @@ class FailureRecorder:
         try:
             return await self._threads.run(self._stores.failures.record_if_early, self._consumer.name, attempt)
         except Exception as problem:
-            log_failure(_log, "could not note a failed attempt", problem, entry_id=received.id)
+            log_failure(_log, "could not record a failed attempt in the database", problem, entry_id=received.id)
             return 0.0
 
     async def record_outage(self, received: Received, error: Exception, retry_in: float) -> bool:
@@ -69,7 +69,7 @@ class FailureRecorder:
             await self._store(received, report, retry_in)
         except Exception as problem:
             if not is_unavailable(problem):
-                log_failure(_log, "could not note a failed attempt", problem, entry_id=received.id)
+                log_failure(_log, "could not record a failed attempt in the database", problem, entry_id=received.id)
             return False
         return True
 

@@ -411,7 +411,10 @@ class WebhookExecution:
             "inputs": len(inputs),
             "error": str(error),
         }
-        _log.error("a client floods its channel with inputs that are refused; they are dead letters", extra=log_fields)
+        _log.error(
+            "a client is flooding its channel with inputs that the webhook refuses; they became dead letters",
+            extra=log_fields,
+        )
         for result in results:
             result.keeps_lane = True
         others = len(batch.entries) - len(inputs)

@@ -112,7 +112,7 @@ class DeadLetterFilter:
             validate_channel(self.channel)
         for name in ("type", "consumer"):
             if not (getattr(self, name) or "").isascii():
-                raise ConfigurationError(f"a {name} has only ASCII characters")
+                raise ConfigurationError(f"the {name} filter must contain only ASCII characters")
         for name in ("older_than", "newer_than"):
             value = getattr(self, name)
             if value is not None and value < 0:

@@ -200,7 +200,10 @@ class Guards:
             await asyncio.sleep(delay)
             delay = min(2 * delay, 10 * _INITIAL_BACKOFF_SECONDS)
         if reply is _Reply.LOST:
-            _log.error("an effect took longer than its guard's lock; it may have run twice", extra={"guard": base_key})
+            _log.error(
+                "a guard lost its lock before the guarded code finished; that code may have run twice",
+                extra={"guard": base_key},
+            )
         self._observe(GuardFinished(name, "first" if reply is _Reply.HELD else "lost"))
 
     async def _run(self, action: _Action, base_key: str, token: str) -> _Reply:

@@ -87,7 +87,10 @@ class _Mailbox:
         message = self.messages.popleft()
         self.size -= len(message) + _BYTES_PER_MESSAGE
         if self.dropped and not self.messages:
-            log.warning("a socket has caught up", extra={"channel_name": self.name, "dropped": self.dropped})
+            log.warning(
+                "a slow socket has caught up, after some of its messages were dropped",
+                extra={"channel_name": self.name, "dropped": self.dropped},
+            )
             self.dropped = 0
         return message
 

@@ -97,7 +97,7 @@ def check_backend(backend: Backend | None, rules: Mapping[str, Rules], limits: L
             raise ConfigurationError(f'backend has a URL for {name}, but no stream has {name} = "backend"')
     if backend is not None and backend.timeout >= limits.command_timeout:
         raise ConfigurationError(
-            f"the timeout of backend must be below the limit command_timeout ({limits.command_timeout:g} s)"
+            f"the backend's timeout must be shorter than the command_timeout limit ({limits.command_timeout:g} s)"
         )
 
 

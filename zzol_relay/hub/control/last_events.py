@@ -32,7 +32,7 @@ async def send_last_events(rooms: Rooms, client: Client, members: Collection[Mem
                 await asyncio.sleep(_POLL_SECONDS)
                 send_backlog(client)
     except TimeoutError:
-        _log.info("a client is removed without its last events, after Limits.kick_wait")
+        _log.info("removing a client that did not receive its last events within Limits.kick_wait")
 
 
 async def _reach_end(rooms: Rooms, member: Member) -> None:

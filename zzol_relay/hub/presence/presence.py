@@ -201,7 +201,7 @@ class Presence:
             try:
                 listener(change.channel, change.joined, change.info)
             except CALLBACK_ERRORS:
-                _log.exception("a listener of presence failed")
+                _log.exception("a presence listener failed")
                 self._observe(HubRefused("internal"))
 
     def _info_at(self, member_key: MemberKey) -> ClientInfo | None:

@@ -47,8 +47,8 @@ def read_position(database: Database, target: Session | scoped_session[Session] 
     connection = _connection_of(database, target() if isinstance(target, scoped_session) else target)
     if in_autocommit(connection):
         raise ConfigurationError(
-            "this connection is in AUTOCOMMIT mode, so the position would not fit the state that you read."
-            " Use a connection without AUTOCOMMIT"
+            "this connection is in AUTOCOMMIT mode, so the position would not match the state that you read. Use a"
+            " connection without AUTOCOMMIT"
         )
     if connection.dialect.name == "sqlite":
         # The SQLite driver doesn't begin a transaction for reads, so force one with a savepoint.
@@ -109,7 +109,7 @@ def _warn_of_changing_server(database: Database, session: Session, first: Bind) 
     if database_identity(second.engine) != database_identity(first.engine):
         _warned.add(type(session))
         _log.warning(
-            "a Session chooses another server for each read, so a position may not fit the state, and clients can miss"
+            "a Session switches servers between reads, so a position may not match the state, and clients can miss"
             " events; read both with a Session that has one engine, such as Session(engine)",
             extra={"session_class": type(session).__name__},
         )

@@ -62,11 +62,11 @@ def _warn(name: str, extras: str, usable: bool) -> None:
     about = {"setting": name, "has": extras}
     if usable:
         _log.warning(
-            "a key has characters that are probably not meant; it is accepted with and without them", extra=about
+            "a key contains characters that are probably unintended; it is accepted with and without them", extra=about
         )
     else:
         _log.warning(
-            "a key has characters that are probably not meant; they are treated as part of the key, which would be"
-            " too short without them",
+            "a key contains characters that are probably unintended; they are treated as part of the key, which would"
+            " be too short without them",
             extra=about,
         )

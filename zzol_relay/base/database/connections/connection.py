@@ -131,8 +131,8 @@ class Database:
             source = create_engine(sync_url) if isinstance(self.source, str) else self.source
         except ModuleNotFoundError as error:
             raise ConfigurationError(
-                f"database_url: the driver of '{url.drivername}://' is not installed ({error.name});"
-                " the relay brings PyMySQL along: 'mysql+pymysql://'"
+                f"database_url: the driver of '{url.drivername}://' is not installed ({error.name}); install it, or"
+                " use PyMySQL, which comes with the relay: 'mysql+pymysql://'"
             ) from None
         engine = create_engine(
             sync_url,

@@ -40,7 +40,7 @@ def trim_when_full(servers: Servers, stream_keys: Callable[[], Iterable[str]]) -
                     dropped += _trim(client, [keys[index] for index in indexes])
     except (RedisError, OSError) as error:
         servers.refresh()
-        _log.debug("could not look at the memory of Redis", extra={"error": describe(error)})
+        _log.debug("could not check Redis's memory usage or trim its streams", extra={"error": describe(error)})
     if dropped:
         _log.warning("Redis is almost full; deleted entries that were past their retention", extra={"entries": dropped})
     return dropped
