@@ -61,7 +61,6 @@ from tests.support.consumers import ORDERS, after_a_burst, effects, start_consum
 from tests.support.dashboard import PASSWORD, READONLY, TOKEN, Visitor, served
 from tests.support.databases import TABLES, Databases, NotInstalledError
 from tests.support.direct import publisher  # noqa: F401 - a fixture
-from tests.support.facts import Facts
 from tests.support.outbox import STREAMS
 from tests.support.processes import STARTUP, Child
 from tests.support.redis_kinds import make_redis
@@ -69,6 +68,7 @@ from tests.support.repairs import deploy  # noqa: F401 - a fixture
 from tests.support.requirements import require_mysqlclient, skip_or_fail
 from tests.support.sentinel import sentinel_servers  # noqa: F401 - a fixture
 from tests.support.subscriptions import heard, subscription  # noqa: F401 - fixtures
+from tests.support.telemetry_recorder import TelemetryRecorder
 from tests.support.tls import Authority
 from tests.support.tls_matrix import certificate_servers, other_authority, tls_ways  # noqa: F401 - fixtures
 from zzol_relay import Relay, Settings, Stream
@@ -361,18 +361,18 @@ def cli_env(sqlite_url: str, redis_server: RedisServer) -> dict[str, str]:
 class RelayUnderTest(Relay):
     """A relay that keeps its telemetry in ``facts``."""
 
-    facts: Facts
+    facts: TelemetryRecorder
 
 
 @pytest.fixture
-def facts() -> Facts:
+def facts() -> TelemetryRecorder:
     """The telemetry of all relays of the test."""
-    return Facts()
+    return TelemetryRecorder()
 
 
 @pytest.fixture
 def make_relay(
-    request: pytest.FixtureRequest, redis_server: RedisServer, _relays: ExitStack, facts: Facts
+    request: pytest.FixtureRequest, redis_server: RedisServer, _relays: ExitStack, facts: TelemetryRecorder
 ) -> Callable[..., RelayUnderTest]:
     """``make_relay(engine, streams=…, start=True, **options)`` makes a relay that stops at the end of the test.
 
@@ -393,7 +393,7 @@ def make_relay(
         name: str | None = None,
         **options: Any,
     ) -> RelayUnderTest:
-        own = Facts()
+        own = TelemetryRecorder()
         given = {"redis_url": redis_server.url, **options}
         if not keeps_defaults:
             given = timeouts.settings_with(FAST | given)

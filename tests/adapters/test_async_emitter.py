@@ -22,7 +22,7 @@ from sqlalchemy.orm import Session
 from websockets.asyncio.client import connect
 
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.notes import Note, warned_names
+from tests.support.note_model import Note, warned_names
 from tests.support.outbox import make_dead
 from tests.support.streams import entries
 from tests.support.waiting import until

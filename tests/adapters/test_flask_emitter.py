@@ -15,7 +15,7 @@ from flask_socketio import SocketIO, send
 from flask_sqlalchemy import SQLAlchemy
 from socketio.packet import Packet
 
-from tests.support.notes import Note, warned_names
+from tests.support.note_model import Note, warned_names
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, InvalidEventError, PayloadTooLargeError, Stream, UnknownStreamError
 from zzol_relay.flask import Emitter, FlaskRelay

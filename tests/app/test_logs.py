@@ -16,8 +16,8 @@ from sqlalchemy.orm import Session
 
 import zzol_relay
 from tests.support.databases import ON_ONE_DATABASE, create_user
-from tests.support.facts import circuit_closed, circuit_opened, failure_of
 from tests.support.outbox import KEY, STREAMS, execute, when
+from tests.support.telemetry_recorder import circuit_closed, circuit_opened, failure_of
 from tests.support.timeouts import SHORT
 from tests.support.waiting import until
 from zzol_relay import (

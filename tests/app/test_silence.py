@@ -13,10 +13,10 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from loadtest.harness.proxy import HOST, TcpProxy
 from tests.support.cli import WORKER, run_cli
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.facts import failure_of
 from tests.support.outbox import record
 from tests.support.requirements import require_mysqlclient
 from tests.support.streams import entries_in_order, statuses
+from tests.support.telemetry_recorder import failure_of
 from tests.support.timeouts import IDLE_TRANSACTION, relaxed_settings
 from tests.support.timing import within
 from tests.support.waiting import MAX_WAIT, wait_until

@@ -15,9 +15,9 @@ from sqlalchemy.orm import Session
 from tests.support.cli import run_cli
 from tests.support.consumers import KEY, entry_ids, order, record
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.facts import Facts
 from tests.support.outbox import add_consumer_dead_letter, column, execute
 from tests.support.redis_kinds import ON_EACH
+from tests.support.telemetry_recorder import TelemetryRecorder
 from tests.support.timeouts import relaxed_settings
 from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import Event, InboundEvent, Relay, Republished, Stream
@@ -134,7 +134,7 @@ def consume(make_relay: Any, engine: Engine, **options: Any) -> Relay:
     return relay
 
 
-def done(facts: Facts, count: int) -> bool:
+def done(facts: TelemetryRecorder, count: int) -> bool:
     return sum(fact.applied for fact in facts.of(ConsumerHandled)) == count
 
 

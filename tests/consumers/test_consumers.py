@@ -22,8 +22,8 @@ from tests.support.consumers import (
     write,
 )
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE, change_user, create_user
-from tests.support.facts import failure_of
 from tests.support.outbox import column, execute
+from tests.support.telemetry_recorder import failure_of
 from tests.support.timing import within
 from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import InboundEvent, Stream

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.consumers import KEY, add_numbers, group_is_done, pending
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.older import older_redis
+from tests.support.restorable_redis import restorable_redis
 from tests.support.waiting import wait_until
 from zzol_relay.core.telemetry import ConsumerFailed
 
@@ -97,7 +97,7 @@ def test_redis_restarts_under_a_consumer(empty, start_consumer, effects, own_red
 @pytest.mark.parametrize("saved", ["before the group was made", "with entries pending", "when all was handled"])
 def test_no_event_is_handled_twice_after_redis_was_restored_from_a_dump(saved, start_consumer, effects):
     """The group has forgotten what was handled, but the inbox knows the event ids."""
-    with older_redis() as older:
+    with restorable_redis() as older:
 
         def put(*numbers: int) -> None:
             with older.client() as client:

@@ -21,8 +21,8 @@ from tests.support.consumers import (
     write,
 )
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.older import older_redis
 from tests.support.outbox import execute
+from tests.support.restorable_redis import restorable_redis
 from tests.support.waiting import until, wait_until
 from zzol_relay import Stream
 from zzol_relay.base.redis.keys import stream_keys
@@ -137,7 +137,7 @@ def test_a_repair_brings_no_events_from_before_the_consumers_start(shop, effects
 @pytest.mark.extended
 def test_an_older_copy_takes_the_backlog_away_and_no_entry_counts_as_lost(engine, make_relay, effects):
     """The copy has the shard lease and pending list. The process has only the ids of most entries."""
-    with older_redis() as older, older.client() as client:
+    with restorable_redis() as older, older.client() as client:
         here, held = Shop(engine, make_relay, client, redis_url=older.server.url), Held()
         billing = here.consume(held, consumer_channel_capacity=2, consumer_lease=60)
         here.record("A", range(3))
@@ -159,7 +159,7 @@ def test_an_older_copy_takes_the_backlog_away_and_no_entry_counts_as_lost(engine
 
 @pytest.mark.extended
 def test_restarts_of_redis_cost_no_attempts(engine, make_relay, effects):
-    with older_redis() as older, older.client() as client:
+    with restorable_redis() as older, older.client() as client:
         here, held, deliveries = Shop(engine, make_relay, client, redis_url=older.server.url), Held(), []
         billing = here.consume(lambda session, event: (deliveries.append(event.deliveries), held(session, event)))
         here.record("A", [1])

@@ -8,8 +8,8 @@ from sqlalchemy import text
 
 from tests.support.consumers import KEY, add_entry, add_numbers, group_is_done, inbox, pending, write
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.facts import failure_of
 from tests.support.redis_kinds import ON_VALKEY_TOO
+from tests.support.telemetry_recorder import failure_of
 from tests.support.waiting import wait_until
 from zzol_relay.core.telemetry import ConsumerFailed
 

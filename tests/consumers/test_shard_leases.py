@@ -8,8 +8,8 @@ from unittest import mock
 import pytest
 
 from tests.support.consumers import KEY, ORDERS, add_numbers, entry_ids, write
-from tests.support.facts import Facts
 from tests.support.redis_kinds import ON_EACH
+from tests.support.telemetry_recorder import TelemetryRecorder
 from tests.support.timeouts import relaxed_settings
 from tests.support.waiting import until
 from zzol_relay import Settings
@@ -86,7 +86,7 @@ async def test_a_process_that_slept_takes_over_the_entries_of_others_before_it_r
     it would handle later entries first, and then ignore those of the dead process as stale."""
     first = add_numbers(redis_client, "A", range(3))
     ours, theirs = (Group(settings, KEY, "billing") for _ in range(2))
-    lanes, facts = RecordedLanes(), Facts()
+    lanes, facts = RecordedLanes(), TelemetryRecorder()
     consumer = Consumer(name="billing", stream=ORDERS, handler=write)
     keeper, reader, is_waiting = asyncio.Event(), asyncio.Event(), asyncio.Event()
     keeper.set()

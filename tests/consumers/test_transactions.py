@@ -12,8 +12,8 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from tests.consumers.deadlocks import lose_a_deadlock
 from tests.support.consumers import WRITE, Effects, add_entry, add_numbers, group_is_done, inbox, order, write
 from tests.support.databases import ON_MARIADB_11_TOO, ON_ONE_DATABASE, create_user
-from tests.support.facts import failure_of
 from tests.support.outbox import column, execute
+from tests.support.telemetry_recorder import failure_of
 from tests.support.waiting import until, wait_until
 from zzol_relay import RejectedError
 from zzol_relay.core.telemetry import ConsumerFailed, ConsumerHandled

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.facts import Facts
+from tests.support.telemetry_recorder import TelemetryRecorder
 from tests.support.timeouts import SHORT, relaxed_settings
 from tests.support.timing import within
 from tests.support.waiting import MAX_WAIT, until, wait_until
@@ -24,8 +24,8 @@ KEYS = f"zzol:{{guard:email:{ID}}}"
 
 
 @asynccontextmanager
-async def guards(url: str, **options: Any) -> AsyncIterator[tuple[Guards, Facts]]:
-    facts = Facts()
+async def guards(url: str, **options: Any) -> AsyncIterator[tuple[Guards, TelemetryRecorder]]:
+    facts = TelemetryRecorder()
     made = Guards(relaxed_settings(redis_url=url, **options), facts)
     yield made, facts
     await made.close()
@@ -42,7 +42,7 @@ async def is_first(guard: Any) -> bool:
         return first
 
 
-def outcomes(facts: Facts) -> list[str]:
+def outcomes(facts: TelemetryRecorder) -> list[str]:
     return [fact.outcome for fact in facts.of(GuardFinished)]
 
 
@@ -231,7 +231,7 @@ def test_after_a_kill_the_next_caller_runs_the_effect(redis_client, run_child, r
 
 
 def test_guards_on_several_event_loops_share_no_connection_and_leave_none(own_redis, own_client):
-    made = Guards(relaxed_settings(redis_url=own_redis.url), Facts())
+    made = Guards(relaxed_settings(redis_url=own_redis.url), TelemetryRecorder())
 
     def connections() -> set[str]:
         return {client["id"] for client in own_client.client_list()}
@@ -253,7 +253,7 @@ def test_guards_on_several_event_loops_share_no_connection_and_leave_none(own_re
 @pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("closes", [True, False])
 def test_guards_do_not_keep_event_loops_that_were_never_shut_down(redis_server, closes):
-    made = Guards(relaxed_settings(redis_url=redis_server.url), Facts())
+    made = Guards(relaxed_settings(redis_url=redis_server.url), TelemetryRecorder())
     loop = asyncio.new_event_loop()
     assert loop.run_until_complete(is_first(made.guard("email", "a")))
     if closes:

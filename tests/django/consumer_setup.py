@@ -3,8 +3,8 @@
 import pytest
 
 from tests.support.consumers import FAST
-from tests.support.facts import Facts
 from tests.support.outbox import column
+from tests.support.telemetry_recorder import TelemetryRecorder
 from zzol_relay.django import consumer
 from zzol_relay.django.consumers import declared
 from zzol_relay.django.management.commands.zzol_consumers import Command
@@ -29,7 +29,7 @@ def _quick(monkeypatch):
 def start(handler, **options):
     consumer("billing", stream="orders", **options)(handler)
     (relay,) = Command().make_relays(["default"], {"names": []})
-    relay.facts = Facts()
+    relay.facts = TelemetryRecorder()
     relay.observe(relay.facts)
     return relay.start()
 

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from tests.support.hub import add, key
-from tests.support.older import older_redis
 from tests.support.outbox import execute
+from tests.support.restorable_redis import restorable_redis
 from tests.support.timeouts import relaxed_settings
 from zzol_relay import Stream
 from zzol_relay.hub.redis.history import HistoryReader
@@ -17,7 +17,7 @@ FROM_THE_START = {"recover": True, "flag": 2}
 
 @pytest.fixture
 def older():
-    with older_redis() as older:
+    with restorable_redis() as older:
         yield older
 
 

@@ -7,8 +7,8 @@ from unittest.mock import Mock
 import pytest
 
 from tests.support.dashboard import PASSWORD, READONLY, Visitor, served
-from tests.support.facts import failure_of
 from tests.support.hub import ELSEWHERE, TOKENS, Peer, add, key
+from tests.support.telemetry_recorder import failure_of
 from tests.support.waiting import until, wait_until
 from tests.support.web import answers
 from zzol_relay import PausedError

@@ -13,8 +13,8 @@ from prometheus_client import CollectorRegistry
 from loadtest.harness.proxy import HOST, TcpProxy
 from tests.support.cli import WORKER, run_cli
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.facts import circuit_opened
 from tests.support.outbox import execute, record
+from tests.support.telemetry_recorder import circuit_opened
 from tests.support.timeouts import SHORT
 from tests.support.waiting import MAX_WAIT, wait_until
 from tests.support.web import request

@@ -11,8 +11,8 @@ from sqlalchemy import Engine
 
 from tests.support.cli import run_cli
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.older import Older, older_redis
 from tests.support.outbox import KEY, STREAMS, execute, record
+from tests.support.restorable_redis import RestorableRedis, restorable_redis
 from tests.support.streams import Entry, entries, outbox_rows, statuses
 from zzol_relay import BrokerUnavailableError, ConfigurationError, Event, Relay, Republished, Stream
 from zzol_relay.core.telemetry import DataLossDetected, DeadLettered, Restored
@@ -32,7 +32,7 @@ def republish(relay: Relay, **options: Any) -> Republished:
 class Shaky:
     """A relay that publishes at commit, and a Redis of its own that loses entries."""
 
-    def __init__(self, relay: Any, engine: Engine, older: Older) -> None:
+    def __init__(self, relay: Any, engine: Engine, older: RestorableRedis) -> None:
         self.relay = relay
         self.engine = engine
         self.older = older
@@ -74,7 +74,7 @@ class Shaky:
 
 @pytest.fixture
 def shaky(engine: Engine, make_relay: Any) -> Iterator[Shaky]:
-    with older_redis() as older:
+    with restorable_redis() as older:
         streams = [Stream(name="room", shards=2, retention=0)]
         relay = make_relay(engine, streams, redis_url=older.server.url, poller_delay=0.5, restore="manual")
         yield Shaky(relay, engine, older)

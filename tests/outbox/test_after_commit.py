@@ -14,10 +14,10 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.facts import Facts, circuit_closed, circuit_opened, failure_of
 from tests.support.losses import wait_until_seen
 from tests.support.outbox import STREAMS, before_sending, execute
 from tests.support.streams import entries, entries_in_order, outbox_rows, statuses, values
+from tests.support.telemetry_recorder import TelemetryRecorder, circuit_closed, circuit_opened, failure_of
 from tests.support.timeouts import SHORT
 from tests.support.waiting import MAX_WAIT, until, wait_until
 from zzol_relay import Event, Relay
@@ -46,7 +46,7 @@ def commit(relay: Relay, engine: Engine, code: str, data: Any = None) -> None:
         session.commit()
 
 
-def waits(facts: Facts) -> list[float]:
+def waits(facts: TelemetryRecorder) -> list[float]:
     """How long each commit was held for its publishing, in seconds."""
     return [fact.waited for fact in facts.of(Recorded)]
 

@@ -8,10 +8,10 @@ from sqlalchemy import create_engine
 from loadtest.harness.proxy import TcpProxy
 from loadtest.harness.servers import create_tables, make_database_server
 from tests.support.databases import ON_ONE_DATABASE, create_user
-from tests.support.facts import failure_of
 from tests.support.outbox import STREAMS, column, execute
 from tests.support.procedures import commit_one
 from tests.support.streams import values
+from tests.support.telemetry_recorder import failure_of
 from tests.support.waiting import wait_until
 from zzol_relay import sql_api
 from zzol_relay.core.telemetry import BinlogChanged

@@ -19,9 +19,9 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from tests.support.databases import ON_MYSQLDB_TOO
-from tests.support.facts import Facts
 from tests.support.outbox import execute
 from tests.support.streams import check_order, entries, outbox_rows, statuses
+from tests.support.telemetry_recorder import TelemetryRecorder
 from tests.support.waiting import MAX_WAIT
 from zzol_relay import Event, Relay
 from zzol_relay.base.database.connections.errors import error_code
@@ -68,7 +68,7 @@ def clash(transact: Callable[[str, str, Meet], object]) -> None:
             done.result(30)
 
 
-def check(engine: Engine, client: redis.Redis, facts: Facts, committed: int) -> None:
+def check(engine: Engine, client: redis.Redis, facts: TelemetryRecorder, committed: int) -> None:
     """Each committed event stands in the stream once and in order, and nothing else does."""
     facts.wait_until(lambda: not {"PENDING", "IN_PROGRESS"} & statuses(engine).keys())
     found = entries(client)

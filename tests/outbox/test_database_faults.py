@@ -9,9 +9,9 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from tests.support.databases import ON_ONE_DATABASE, TABLES
-from tests.support.facts import failure_of
 from tests.support.outbox import STREAMS, execute, record, when
 from tests.support.streams import entries, entries_in_order, outbox_rows, statuses
+from tests.support.telemetry_recorder import failure_of
 from tests.support.timeouts import SHORT
 from tests.support.timing import within
 from zzol_relay import Event, Relay, SchemaError

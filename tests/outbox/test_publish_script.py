@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from tests.support.facts import Facts
 from tests.support.outbox import KEY
 from tests.support.redis_kinds import ON_EACH
 from tests.support.streams import entries, values
+from tests.support.telemetry_recorder import TelemetryRecorder
 from tests.support.timeouts import relaxed_settings
 from zzol_relay import Event, Stream, stream_keys
 from zzol_relay.base.redis.epochs import epoch_command
@@ -27,7 +27,7 @@ ROOMS = Stream(name="room", retention=0)
 
 
 @pytest.fixture
-def make_publisher(redis_server: Any, facts: Facts) -> Iterator[Callable[..., OutboxPublisher]]:
+def make_publisher(redis_server: Any, facts: TelemetryRecorder) -> Iterator[Callable[..., OutboxPublisher]]:
     settings = relaxed_settings(redis_url=redis_server.url)
     with ExitStack() as stack:
         yield lambda stream=ROOMS: stack.enter_context(closing(OutboxPublisher(settings, [stream], facts)))

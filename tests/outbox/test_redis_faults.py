@@ -12,9 +12,9 @@ import redis
 from sqlalchemy import Engine
 
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.facts import Facts, circuit_closed, circuit_opened
 from tests.support.outbox import record
 from tests.support.streams import entries_in_order, outbox_rows, statuses
+from tests.support.telemetry_recorder import TelemetryRecorder, circuit_closed, circuit_opened
 from tests.support.timeouts import SHORT
 from tests.support.waiting import wait_until
 from zzol_relay import Relay, Stream
@@ -55,11 +55,11 @@ def producing(relay: Relay, engine: Engine) -> Iterator[tuple[Callable[[int], No
                 producer.result(30)
 
 
-def wait_until_published(engine: Engine, facts: Facts, count: int) -> None:
+def wait_until_published(engine: Engine, facts: TelemetryRecorder, count: int) -> None:
     facts.wait_until(lambda: statuses(engine) == {"PUBLISHED": count}, timeout=30)
 
 
-def check(engine: Engine, client: redis.Redis, facts: Facts, committed: list[str]) -> None:
+def check(engine: Engine, client: redis.Redis, facts: TelemetryRecorder, committed: list[str]) -> None:
     """Each committed event gets into its stream, once and in order. No attempt was counted."""
     wait_until_published(engine, facts, len(committed))
     found = entries_in_order(client, shards=2)

@@ -13,7 +13,7 @@ from redis.retry import Retry
 from loadtest.harness.proxy import TcpProxy
 from loadtest.harness.sentinel import QUICK
 from tests.support.direct import tap
-from tests.support.older import Older, older_redis
+from tests.support.restorable_redis import RestorableRedis, restorable_redis
 from tests.support.sentinel import relaxed_sentinel
 from tests.support.subscriptions import KEY, add
 from tests.support.timeouts import SHORT, relaxed_settings
@@ -25,13 +25,13 @@ from zzol_relay.outbox.redis.publisher import OutboxPublisher
 
 
 @pytest.fixture
-def older() -> Iterator[Older]:
-    with older_redis() as server:
+def older() -> Iterator[RestorableRedis]:
+    with restorable_redis() as server:
         yield server
 
 
 @pytest.fixture
-def client(older: Older) -> Iterator[redis.Redis]:
+def client(older: RestorableRedis) -> Iterator[redis.Redis]:
     with older.client() as connected:
         yield connected
 

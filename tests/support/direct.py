@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.facts import Facts
+from tests.support.telemetry_recorder import TelemetryRecorder
 from tests.support.timeouts import relaxed_settings
 from zzol_relay import Event, Settings, Stream
 from zzol_relay.base.events.event_defaults import complete
@@ -38,7 +38,7 @@ class AsyncPublisher(DirectPublisher):
     """Publishes from asyncio. ``facts`` has its telemetry."""
 
     def __init__(self, url: str, *streams: Stream, **options: Any) -> None:
-        self.facts = Facts()
+        self.facts = TelemetryRecorder()
         super().__init__(_settings(url, **options), _by_name(streams), complete, self.facts)
 
     async def available(self) -> None:
@@ -54,7 +54,7 @@ class SyncPublisher(SyncDirectPublisher):
     """Publishes from any thread. ``facts`` has its telemetry."""
 
     def __init__(self, url: str, *streams: Stream, **options: Any) -> None:
-        self.facts = Facts()
+        self.facts = TelemetryRecorder()
         super().__init__(_settings(url, **options), _by_name(streams), complete, self.facts)
 
 

@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 
-from tests.support.older import older_redis
 from tests.support.outbox import execute, record
+from tests.support.restorable_redis import restorable_redis
 from tests.support.streams import entries, statuses
 from tests.support.waiting import wait_until
 from zzol_relay import Stream
@@ -60,7 +60,7 @@ class Deployment:
 @pytest.fixture
 def deploy(engine, make_relay):
     made = []
-    with older_redis() as older:
+    with restorable_redis() as older:
         yield (
             lambda *stream, **settings: (
                 made.append(Deployment(engine, make_relay, older, *stream, **settings)) or made[-1]

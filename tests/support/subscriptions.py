@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.facts import Facts
+from tests.support.telemetry_recorder import TelemetryRecorder
 from tests.support.timeouts import relaxed_settings
 from tests.support.waiting import MAX_WAIT, until
 from zzol_relay import Entry, Stream, Subscription
@@ -54,7 +54,7 @@ def heard() -> Heard:
 
 
 @pytest.fixture
-def subscription(redis_server: RedisServer, heard: Heard, facts: Facts) -> Callable[..., Reading]:
+def subscription(redis_server: RedisServer, heard: Heard, facts: TelemetryRecorder) -> Callable[..., Reading]:
     """``subscription(url=redis_server.url, shards=1, listener=heard, on_loss=…, **settings)``. It is not started.
 
     ``facts`` gets its telemetry.

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 from apscheduler.triggers.cron import CronTrigger
 
-from tests.support.facts import Facts
+from tests.support.telemetry_recorder import TelemetryRecorder
 from zzol_relay.base import background
 from zzol_relay.base.background.jobs import DailyJob, Job, JobScheduler
 from zzol_relay.core.telemetry import LoopFailed, LoopSucceeded, TelemetryEvent
@@ -134,7 +134,7 @@ def test_a_process_that_exits_without_a_stop_prints_no_traceback(run_child):
 
 
 def test_jobs_keep_their_names_and_their_own_pace():
-    facts = Facts()
+    facts = TelemetryRecorder()
 
     def fail() -> None:
         raise RuntimeError("broken")
@@ -166,7 +166,7 @@ def test_the_list_of_loops_has_those_of_a_worker(sqlite_engine, make_relay):
 
 
 def test_a_stuck_job_does_not_starve_the_others():
-    facts = Facts()
+    facts = TelemetryRecorder()
     release = threading.Event()
     threads_of_stuck = []
 

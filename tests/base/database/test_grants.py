@@ -21,10 +21,10 @@ from tests.support.cli import run_cli
 from tests.support.consumers import KEY as ORDERS_KEY
 from tests.support.consumers import ORDERS, add_entry
 from tests.support.dashboard import PASSWORD, Visitor, served
-from tests.support.facts import Facts
 from tests.support.grants import acl, create_user, sql_statements
 from tests.support.hub import serving
 from tests.support.outbox import KEY, STREAMS, add_consumer_dead_letter, column, execute, record
+from tests.support.telemetry_recorder import TelemetryRecorder
 from tests.support.undone import add_undone
 from tests.support.waiting import until, wait_until
 from zzol_relay import DeadLetterFilter, Event, Relay, migrate
@@ -185,7 +185,7 @@ def prepare_work(engine: Engine, producer: Relay, client: redis.Redis) -> None:
         producer.record(connection, Event("room:refused", "t", event_id=poisoned.event_id), at=timedelta(0))
 
 
-def lose_data(engine: Engine, producer: Relay, client: redis.Redis, facts: Facts) -> None:
+def lose_data(engine: Engine, producer: Relay, client: redis.Redis, facts: TelemetryRecorder) -> None:
     """Redis comes back with another epoch, and another program has written to the stream."""
     facts.wait_for(DeadLettered)
     client.hset(f"{KEY}:shard", "epoch", "another")
@@ -194,7 +194,7 @@ def lose_data(engine: Engine, producer: Relay, client: redis.Redis, facts: Facts
     facts.wait_for(DataLossDetected)
 
 
-def repair_and_restore(engine: Engine, producer: Relay, client: redis.Redis, facts: Facts) -> None:
+def repair_and_restore(engine: Engine, producer: Relay, client: redis.Redis, facts: TelemetryRecorder) -> None:
     """Redis loses an event and a group that is reading. Then the database loses an event."""
     client.xgroup_create(KEY, "elsewhere", "0")
     client.xreadgroup("elsewhere", "one", {KEY: ">"}, count=1)

@@ -12,8 +12,8 @@ from sqlalchemy import Engine
 from tests.support.cli import run_cli
 from tests.support.dashboard import READONLY, Visitor
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.older import older_redis
 from tests.support.outbox import execute, record
+from tests.support.restorable_redis import restorable_redis
 from tests.support.waiting import wait_until
 from zzol_relay import Relay, Stream, migrate
 from zzol_relay.embedded import RedisServer
@@ -154,7 +154,7 @@ def test_a_loss_is_reported_even_if_the_process_that_noticed_it_died(redeploy, e
 @pytest.mark.extended
 def test_a_loss_starts_at_the_first_missing_entry(engine, make_relay):
     """After a failover to a replica that was a second behind, only the time around that second is searched."""
-    with older_redis() as older:
+    with restorable_redis() as older:
         relay: Relay = make_relay(engine, STREAMS, redis_url=older.server.url, restore="manual")
         record(relay, engine, "A", 5)
         wait_until(lambda: relay.status().backlog.by_status["PUBLISHED"] == 5)

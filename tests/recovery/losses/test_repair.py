@@ -6,9 +6,9 @@ from unittest import mock
 import pytest
 
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.older import older_redis
 from tests.support.outbox import KEY, execute, record
 from tests.support.repairs import ROOM, start_an_earlier_release, without_info
+from tests.support.restorable_redis import restorable_redis
 from tests.support.streams import entries, entries_in_order, statuses
 from tests.support.waiting import wait_until
 from zzol_relay import Relay, Stream
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.usefixtures("relay_tables")
 @pytest.mark.extended
 @ON_ONE_DATABASE
 def test_an_event_of_a_process_that_has_ended_comes_back_ahead_of_later_ones(engine, make_relay):
-    with older_redis() as older, older.client() as client:
+    with restorable_redis() as older, older.client() as client:
         b = make_relay(engine, redis_url=older.server.url)
         record(b, engine, "1")
         older.save()

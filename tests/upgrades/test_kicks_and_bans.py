@@ -35,7 +35,7 @@ SERVER = """
 
 
 @pytest.mark.timeout(300)
-async def test_orders_beside_an_earlier_release(
+async def test_directives_beside_an_earlier_release(
     tmp_path, run_child, make_relay, sqlite_engine, sqlite_url, redis_server
 ):
     check_out("05d6208", tmp_path)
@@ -54,7 +54,7 @@ async def test_orders_beside_an_earlier_release(
 
 
 @pytest.mark.timeout(300)
-async def test_orders_and_joins_beside_9e4b595(
+async def test_directives_and_joins_beside_9e4b595(
     tmp_path, run_child, make_relay, sqlite_engine, sqlite_url, redis_server
 ):
     check_out("9e4b595", tmp_path)

@@ -9,7 +9,7 @@ import redis
 from zzol_relay.embedded import RedisServer
 
 
-class Older:
+class RestorableRedis:
     """A Redis with a dump to go back to."""
 
     def __init__(self, server: RedisServer) -> None:
@@ -32,7 +32,7 @@ class Older:
 
 
 @contextlib.contextmanager
-def older_redis() -> Iterator[Older]:
+def restorable_redis() -> Iterator[RestorableRedis]:
     """A Redis that writes a dump only when you call ``save()``."""
     with RedisServer(config={"save": "86400 1000000"}) as server:
-        yield Older(server)
+        yield RestorableRedis(server)

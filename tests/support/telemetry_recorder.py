@@ -12,7 +12,7 @@ from zzol_relay.core.telemetry import CircuitChanged, LoopFailed, LoopSucceeded,
 T = TypeVar("T")
 
 
-class Facts:
+class TelemetryRecorder:
     """An observer that keeps all telemetry events in order. Safe for several threads."""
 
     def __init__(self) -> None:
