@@ -371,7 +371,9 @@ def _plan_for_target(
         config = load_config({**file, **server_variables(os.environ)}, {})
         targets, stream = targets or [address_of(config)], stream_of(config, stream)
     elif not targets:
-        raise PlanError("the file has no [streams.NAME], so give the server with --target and its stream with --stream")
+        raise PlanError(
+            "the --config file has no [streams.NAME], so give the server with --target and its stream with --stream"
+        )
     return dataclasses.replace(
         plan, targets=tuple(map(socket_url, targets)), stream=Stream(name=stream or plan.stream).name,
         secret=secret_of(settings), claims=claims_of(settings), api_key=settings.api_key.strip(),

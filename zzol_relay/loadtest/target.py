@@ -17,7 +17,7 @@ _OWN_STREAM = '[streams.loadtest] with publish = "user"'
 def address_of(config: Config) -> str:
     """Return the WebSocket URL of a server that uses this configuration."""
     if not config.port:
-        raise PlanError("the file has port = 0, so give the server's address with --target")
+        raise PlanError("the --config file has port = 0, so give the server's address with --target")
     host = _host_to_connect_to(config.host)
     return f"ws://{f'[{host}]' if ':' in host else host}:{config.port}{SOCKET_PATH}"
 
@@ -37,17 +37,17 @@ def stream_of(config: Config, wanted: str | None) -> str:
     """Return the ``wanted`` stream, or else pick one that won't put load on the user's consumers or backend."""
     if wanted is not None:
         if wanted not in config.streams:
-            raise PlanError(f"--stream: the file has no stream {wanted!r}; it has {', '.join(config.streams)}")
+            raise PlanError(f"--stream: the --config file has no stream {wanted!r}; it has {', '.join(config.streams)}")
         return wanted
     usable = [each for each in config.streams.values() if each.subscribe != "nobody"]
     quiet = [
         each for each in usable if not (each.groups or each.record_joins or "backend" in (each.subscribe, each.publish))
     ]
     if not usable:
-        raise PlanError(f"players may not subscribe to any stream of the file; add {_OWN_STREAM}")
+        raise PlanError(f'every stream in the --config file has subscribe = "nobody"; add {_OWN_STREAM}')
     if not quiet:
         raise PlanError(
-            "every stream in the file would pass the test's load on to your consumers, webhooks or backend."
+            "every stream in the --config file would pass the test's load on to your consumers, webhooks or backend."
             f" Add {_OWN_STREAM}, or choose a stream anyway: --stream {usable[0].name}"
         )
     return min(quiet, key=lambda each: (each.name != "loadtest", each.publish == "nobody", bool(each.durable))).name
