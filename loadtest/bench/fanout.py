@@ -93,7 +93,9 @@ def _run(services: Services, options: Options) -> Results:
             "http.cpu_ratio_to_websocket": Target(http_to_websocket("cpu_us_per_delivery"), "at most", 1.5),
             "http.paced_cpu_ratio_to_websocket": Target(http_to_websocket("paced.cpu_us_per_delivery"), "at most", 1.5),
             "http.memory_ratio_to_websocket": Target(http_to_websocket("kib_per_conn"), "at most", 2.0),
-            "per_user.cpu_ratio_to_no_rule": Target(ratio("cpu_us_per_delivery", "per_user", "no_rule"), "at most", 1.2,),
+            "per_user.cpu_ratio_to_no_rule": Target(
+                ratio("cpu_us_per_delivery", "per_user", "no_rule"), "at most", 1.2
+            ),
             "big_room.small_p95_ratio_to_at_once": Target(ratio("small.p95_ms", "in_turns", "at_once"), "at most", 0.2),
         },
         figures={

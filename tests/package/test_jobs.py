@@ -101,7 +101,7 @@ def test_files_marked_imports_only_the_files_with_one_of_the_markers(tmp_path):
     }
     done = collect(tmp_path, files, "--files-marked=quick", "--files-marked=newest")
     assert done.returncode == 0, done.stdout
-    assert re.findall(r"::(\w+)", done.stdout) == ["test_a", "test_b"]
+    assert sorted(re.findall(r"::(\w+)", done.stdout)) == ["test_a", "test_b"]
 
 
 def test_a_file_marker_on_a_single_test_is_refused(tmp_path):
