@@ -138,3 +138,11 @@ async def test_a_step_without_an_input_does_not_affect_later_inputs(has_sent_in_
             pass
         await player.publish("ready")
     assert connection.clear_inbox.call_count == 1
+
+
+async def test_a_request_after_the_room_has_stopped_is_no_mistake_in_the_script():
+    """A background task can outlive its room, and a ``RuntimeError`` would fail the run."""
+    device = Device("", Browser("ws://127.0.0.1/ws", 50))
+    await device.close()
+    with pytest.raises(ConnectionError, match="has left"):
+        await player_on(device).request("GET", "/state")

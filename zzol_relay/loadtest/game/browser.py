@@ -80,6 +80,9 @@ class Browser:
 
         Raises ``RefusedError`` or ``ConnectionError``. Their messages omit the path, which may contain a secret.
         """
+        # A script's background task can outlive its room.
+        if self._session.closed:
+            raise ConnectionError("the player has left the game")
         url = urljoin(self._site, path)
         try:
             async with self._session.request(
