@@ -42,6 +42,8 @@ from zzol_relay.loadtest.sql.recorded import PublishedRow
 _JOIN_CONCURRENCY = 20
 """Maximum number of rooms that join concurrently."""
 _REPORT_INTERVAL_SECONDS = 0.25
+_TURNS_AFTER_OUTAGE = 3
+"""Allows for the interrupted turn, a whole new one, and the time to receive the missed events."""
 _ADDRESS_IS_RIGHT = "The address has worked before, so the server is down or overloaded."
 
 
@@ -234,12 +236,30 @@ class _GameGroup(PlayerGroup[Compare]):
             await room.play(end, self._may_finish)
             return
         may_finish = asyncio.Event()
-        may_finish.set()
-        await room.play(end - plan.duration + plan.end_of(room.number), may_finish)
+        room_end = end - plan.duration + plan.end_of(room.number)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._allow_finish(room, room_end, may_finish))
+            await room.play(room_end, may_finish)
         self._departures.append(background.create_task(self._depart(room)))
         # Keep the load open even if this was the process's last room, because its end cancels the departures.
         await asyncio.sleep(end - time.monotonic())
         await self._may_finish.wait()
+
+    async def _allow_finish(self, room: Room, room_end: float, may_finish: asyncio.Event) -> None:
+        """Let the room stop on time, or during an outage once its players have returned and played again.
+
+        The other rooms play on after a fault too. A player needs a turn to act on what it missed, such as a result.
+        """
+        await asyncio.sleep(room_end - time.monotonic())
+        deadline = time.monotonic() + self._plan.patience
+        resumed_by = 0.0
+        while (now := time.monotonic()) < deadline:
+            if any(each.is_cut_off for each in self._connections([room])):
+                resumed_by = now + _TURNS_AFTER_OUTAGE / self._plan.rate
+            if now >= resumed_by:
+                break
+            await asyncio.sleep(DEPARTURE_POLL_SECONDS)
+        may_finish.set()
 
     async def _depart(self, room: Room) -> None:
         """Disconnect the room's players once they have received everything that was sent to their channels."""
