@@ -64,7 +64,7 @@ _GUIDES = {
     "worker": "[The worker](../running/worker.md), and [Name your application](cli.md#name-your-application)",
     "serve": "[The server](../running/serve.md)",
     "dashboard": "[The dashboard](../running/dashboard.md)",
-    "loadtest": "[Load tests](../guides/loadtest.md), and [Fault injection](../guides/faults.md)",
+    "loadtest": "[Load tests and fault injection](../guides/loadtest.md)",
     "status": "[Status and search](cli.md#status-and-search), and [Findings](metrics.md#findings)",
     "find": "[Status and search](cli.md#status-and-search)",
     "dead-letters": "[Dead-letter queues (DLQ)](../running/dashboard.md#dead-letter-queues-dlq)",

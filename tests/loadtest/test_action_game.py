@@ -16,7 +16,7 @@ from zzol_relay.hub import Limits, RefusedError, Snapshot
 
 pytestmark = [pytest.mark.load, pytest.mark.release, pytest.mark.slow]
 
-GUIDE = (Path(__file__).parents[2] / "docs/guides/loadtest.md").read_text()
+REFERENCE = (Path(__file__).parents[2] / "docs/reference/loadtest-reference.md").read_text()
 JOIN = """\
 from zzol_relay.loadtest import Player
 
@@ -114,7 +114,7 @@ async def test_a_frame_that_is_lost_after_the_subscribe_fails_the_run(arena):
 
 @pytest.mark.parametrize("options", ["", "--protobuf"])
 async def test_the_player_of_the_guide_sends_15_inputs_a_turn(arena, options):
-    example = re.search(r"### Action games.*?```python\n(.*?)```", GUIDE, re.DOTALL)[1]
+    example = re.search(r"### Action games.*?```python\n(.*?)```", REFERENCE, re.DOTALL)[1]
     answer = await arena.play(example, f"--players 8 --rate 1 --seconds 3 --threshold errors<=0% {options}")
     found = answer.json
     assert answer.code == 0, answer.err

@@ -231,7 +231,8 @@ def test_documented_load_tests_have_valid_options(tmp_path, monkeypatch):
     """Those in blocks, and those in the table."""
     (tmp_path / "players.py").touch()
     monkeypatch.chdir(tmp_path)
-    pages = "".join((ROOT / "docs/guides" / name).read_text() for name in ("loadtest.md", "faults.md"))
+    names = ("guides/loadtest.md", "reference/loadtest-reference.md")
+    pages = "".join((ROOT / "docs" / name).read_text() for name in names)
     lines = re.findall(r"(?:^|`)zzol-relay loadtest ([^`\n]+)", pages.replace("\\\n", ""), re.MULTILINE)
     command: Any = typer.main.get_command(program.app)
     for arguments in map(shlex.split, lines):
@@ -242,7 +243,7 @@ def test_documented_load_tests_have_valid_options(tmp_path, monkeypatch):
 
 
 def test_docs_list_every_fault():
-    page = (ROOT / "docs/guides/faults.md").read_text().split("\n## Faults\n")[1].split("\n## ")[0]
+    page = (ROOT / "docs/guides/loadtest.md").read_text().split("\n### Faults\n")[1].split("\n#")[0]
     page += (ROOT / "loadtest/README.md").read_text().split("\n### Faults in the game\n")[1].split("\n## ")[0]
     rows = {row[1]: row[2].strip() for row in re.finditer(r"^\| `([a-z-]+)` \|([^|]*)\|", page, re.MULTILINE)}
     usual = {
