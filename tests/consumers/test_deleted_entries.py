@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.cli import run_cli
-from tests.support.consumers import KEY, entry_ids, group_is_done, order, pending, record
+from tests.support.consumers import KEY, entry_ids, group_is_done, order, pending, record, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import wait_until
 from zzol_relay import RetryLater
@@ -76,11 +76,24 @@ def test_they_are_reported_while_the_process_still_has_them_in_memory(start_wait
     assert "3 events" in findings(relay)[0].problem
 
 
+def test_the_report_is_withdrawn_if_they_are_handled_from_memory(engine, start_consumer, redis_client, effects):
+    is_down = True
+    relay = start_consumer(lambda *given: (postpone if is_down else write)(*given), consumer_idle=0.2)
+    record_three(relay, engine, redis_client)
+    wait_until(lambda: len(pending(redis_client)) == 3)
+    redis_client.xtrim(KEY, maxlen=0, approximate=False)
+    wait_until(lambda: findings(relay))
+    is_down = False
+    effects.wait_for(3)
+    wait_until(lambda: not findings(relay))
+
+
 @pytest.mark.parametrize("is_acknowledged", [True, False])
 def test_handled_entries_cause_no_alarm(is_acknowledged, engine, start_consumer, redis_client, effects, caplog):
     old = start_consumer()
     record_three(old, engine, redis_client)
-    effects.wait_for(3)
+    old.publish_sync(order("B", 0))
+    effects.wait_for(4)
     old.stop()
     if not is_acknowledged:
         # This is what a process leaves behind if it is killed between its commit and the acknowledgment.
@@ -88,7 +101,7 @@ def test_handled_entries_cause_no_alarm(is_acknowledged, engine, start_consumer,
     redis_client.xtrim(KEY, maxlen=0, approximate=False)
     new = start_consumer()
     record(new, engine, [order("A", 4)])
-    effects.wait_for(4)
+    effects.wait_for(5)
     wait_until(lambda: group_is_done(redis_client))
     assert not findings(new)
     assert not logged(caplog)

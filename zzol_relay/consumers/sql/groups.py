@@ -43,8 +43,8 @@ class GroupStore:
         """Return each consumer's committed offset, which is the oldest entry that it may still need from the shard."""
         return read_bookmarks(self._db, [key])[key]
 
-    def finished(self, consumer: Consumer, key: str, entry_ids: Collection[str]) -> set[str]:
-        """Return the IDs of the entries that the consumer has handled or would ignore, as far as the outbox knows."""
+    def are_finished(self, consumer: Consumer, key: str, entry_ids: Collection[str]) -> dict[str, bool]:
+        """Return whether the consumer has handled or would ignore each entry. Omits those that the outbox lacks."""
         outbox = self._db.tables.outbox.c
         inbox = self._db.tables.inbox.c
         times = [added_at(entry_id) for entry_id in entry_ids]
@@ -59,9 +59,8 @@ class GroupStore:
         )
         ignores_other_types = consumer.unknown != "leave"
         return {
-            entry_id
+            entry_id: bool(is_handled) or (ignores_other_types and not consumer.handles(type_))
             for entry_id, type_, is_handled in self._db.read("groups", query)
-            if is_handled or (ignores_other_types and not consumer.handles(type_))
         }
 
     def record_start(self, consumer: str, key: str, entry_id: str) -> None:
