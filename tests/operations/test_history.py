@@ -3,6 +3,7 @@
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 from sqlalchemy import event, text
@@ -182,3 +183,16 @@ def test_a_successful_replay_counts_as_a_handled_event(engine, make_relay, datab
     wait_until(lambda: column(engine, "SELECT status FROM zzol_inbox_dead_letter") != ["PENDING"])
     relay.stop()
     assert totals(database, "pay") == (1, 1, 1)
+
+
+def test_a_writer_that_survives_a_fork_writes_nothing(monkeypatch):
+    """Under gevent, the parent's thread goes on in the child, which has its own writer."""
+    pids = iter([1])
+    monkeypatch.setattr("zzol_relay.operations.history_writer.os", SimpleNamespace(getpid=lambda: next(pids, 2)))
+    reads = []
+    writer = HistoryWriter(None, lambda: reads.append(1) or {}, Supervisor())
+    writer.start()
+    thread = writer._thread
+    writer.begin_stop()
+    thread.join()
+    assert reads == []

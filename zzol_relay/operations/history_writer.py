@@ -8,6 +8,7 @@ The history is a lower bound: counts may be lost, but they are never added twice
 
 from __future__ import annotations
 
+import os
 import random
 import threading
 import time
@@ -93,9 +94,12 @@ class HistoryWriter:
             self._thread = None
 
     def _run(self, stopping: threading.Event) -> None:
-        while not stopping.wait(_SAMPLE_SECONDS):
+        # Under gevent, this thread is a greenlet and survives a fork. It would then add the child's counts again.
+        pid = os.getpid()
+        while not stopping.wait(_SAMPLE_SECONDS) and os.getpid() == pid:
             self.run_once()
-        self.run_once(force=True)
+        if os.getpid() == pid:
+            self.run_once(force=True)
 
     def run_once(self, *, force: bool = False) -> None:
         """Take a sample, and write the waiting samples if they are due or ``force`` is true. Errors are only logged."""
