@@ -276,11 +276,12 @@ def _choices(parameter: typing.Any) -> Iterable[object]:
 
 def _programs() -> Iterator[str]:
     from loadtest import bench, cli
+    from loadtest.bench.old_names import RENAMED_BENCHMARKS
     from zzol_relay.cli import program
 
     yield from _command("zzol-relay", typer.main.get_command(program.app))
     yield from _command("loadtest", typer.main.get_command(cli.app))
-    yield from (f"command loadtest bench <1>={name}" for name in bench.BENCHMARKS)
+    yield from (f"command loadtest bench <1>={name}" for name in [*bench.BENCHMARKS, *RENAMED_BENCHMARKS])
     for name in ("game_server", "game_server.demo"):
         # The parser exists only inside main(), which is stopped before it does anything.
         stop = mock.patch.object(argparse.ArgumentParser, "parse_args", autospec=True, side_effect=InterruptedError)
