@@ -350,6 +350,10 @@ def change_late(relay, session):
     session.flush()
 
 
+def merge_late(relay, session):
+    session.merge(Effect(id=1, number=0))
+
+
 def delete_late(relay, session):
     session.delete(session.scalars(select(Effect)).first())
 
@@ -372,8 +376,8 @@ def record_several_late(relay, session):
 
 
 LATE_WRITES = [
-    execute_late, add_late, change_late, delete_late, write_late_on_connection, write_late_in_savepoint, record_late,
-    record_several_late,
+    execute_late, add_late, change_late, merge_late, delete_late, write_late_on_connection, write_late_in_savepoint,
+    record_late, record_several_late,
 ]  # fmt: skip
 
 
@@ -418,6 +422,20 @@ async def test_a_late_read_leaves_no_read_only_connection_on_a_server_that_chain
     with kept[0] as session:
         assert session.scalar(COUNT) == 0
     await shop.assert_pool_works()
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("driver", ["asyncmy", "aiomysql"])
+async def test_a_late_stream_returns_its_connection(driver, shop):
+    kept = []
+
+    async def handle(session, event):
+        kept.append(session)
+
+    await shop.consume(handle, [1])
+    rows = await kept[0].stream(MANY_ROWS)
+    assert len(await rows.all()) == 10_000
+    assert shop.engine.pool.checkedout() == 0
 
 
 @ON_ONE_DATABASE

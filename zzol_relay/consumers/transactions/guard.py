@@ -57,6 +57,7 @@ class SessionGuard:
         """The error that rolls back the transaction, if another handler's work has become mixed up with it."""
         self._has_met_conflict = False
         self._keeps_late_connection = False
+        self._late_streams = 0
 
     def attach(self, session: Session, connection: Connection) -> None:
         self._session = weakref.ref(session)
@@ -174,6 +175,7 @@ class SessionGuard:
         elif not has_explicit_transaction(self._live_session()):
             make_read_only(connection)
             self._keeps_late_connection = False
+            self._late_streams = 0
             self._intercept(connection, self._send_late)
 
     def _as_guest(self, guest: object, operation: Callable[[], Any], *, waits: bool) -> Any:
@@ -198,7 +200,7 @@ class SessionGuard:
         if isinstance(result, Connection | SessionTransaction):
             self._keeps_late_connection = True
         # The garbage collector returns a synchronous connection to the pool, but it can't do that for an asyncio one.
-        if self.gate.is_async and not self._keeps_late_connection:
+        if self.gate.is_async and not self._keeps_late_connection and not self._late_streams:
             self._end_late_transaction()
         return result
 
@@ -294,12 +296,21 @@ class SessionGuard:
                 if is_refused_write(error):
                     raise self._late_writes.refusal() from None
                 raise
-            self._keeps_late_connection |= is_stream(result)
+            if is_stream(result):
+                self._late_streams += 1
+                result.cursor = GuardedCursor(result.cursor, result.connection, self._close_late_stream)
             return result
 
         if self._session() is None:
             return send_or_refuse()
         return self._as_guest(self.gate.caller(), send_or_refuse, waits=True)
+
+    def _close_late_stream(self, close: Callable[[], None]) -> None:
+        self._late_streams = max(0, self._late_streams - 1)
+        if self._session() is None:
+            close()
+        else:
+            self._as_guest(self.gate.caller(), close, waits=True)
 
     def _guard_cursor(self, result: CursorResult[Any], is_guest: bool) -> None:
         send = functools.partial(self._send, result.connection)

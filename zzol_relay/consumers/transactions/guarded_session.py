@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import functools
-from typing import Any
+from typing import Any, TypeVar
 
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 
+from zzol_relay.base.errors import RelayError
 from zzol_relay.consumers.transactions.gate import State
 from zzol_relay.consumers.transactions.guard import SessionGuard
+
+T = TypeVar("T")
 
 _SESSION_METHODS = (
     "execute", "scalar", "scalars", "flush", "connection", "close", "reset", "invalidate",
@@ -35,6 +38,17 @@ class GuardedSession(Session):
             # Otherwise the transaction around the savepoint would look explicit, although nobody commits it.
             self.connection()
         return super().begin(nested)
+
+    def merge(self, instance: T, **options: Any) -> T:
+        merged = super().merge(instance, **options)
+        guard = self._zzol_relay_guard
+        if guard is not None and guard.gate.caller() is not guard.gate.owner and self.is_modified(merged):
+            try:
+                guard.check_write()
+            except RelayError:
+                self.expunge(merged)
+                raise
+        return merged
 
 
 def _guard_method(name: str, *, is_write: bool = False) -> None:
