@@ -39,7 +39,7 @@ def test_wait_prints_the_result_of_a_real_consumer(run, sqlite_engine, make_rela
     broken -= {"A", "B"}
     answer = run(f"{command} --all --yes --wait 1m")
     assert (answer.code, answer.out.splitlines()[1:]) == (1, ["succeeded 2", "failed again 1", "still waiting 0"])
-    assert f"these events failed again: {failed.list()[0].id}." in answer.err
+    assert f"the events with these IDs failed again: {failed.list()[0].id}." in answer.err
     broken.clear()
     answer = run(f"{command} --all --yes --wait 1m")
     assert (answer.code, answer.out.splitlines()[1:]) == (0, ["succeeded 1", "failed again 0", "still waiting 0"])

@@ -59,7 +59,7 @@ class ReplayWaiter:
             ids = self._tracker.ids(ReplayOutcome.FAILED, offset=0, limit=_MAX_LISTED_FAILURES)
             more = f" and {failed - len(ids):,} more" if failed > len(ids) else ""
             print_note(
-                f"these events failed again: {', '.join(map(str, ids))}{more}."
+                f"the events with these IDs failed again: {', '.join(map(str, ids))}{more}."
                 f" The dashboard lists them at /jobs/{self.tag}?only=failed"
             )
         if waiting:
