@@ -190,14 +190,17 @@ class _GameGroup(PlayerGroup[Compare]):
         """
         text = warnings.formatwarning(message, category, filename, lineno).rstrip()
         unawaited = re.match(r"coroutine '(.+)' was never awaited", str(message))
-        if unawaited and self._may_send_inputs(unawaited[1]):
+        if unawaited and self._is_missing_await(unawaited[1], filename):
             text += "\nPut 'await' before this call."
             self._pipe.send(Broken(text) if self._shared.load_has_begun else PlanError(text))
         else:
             print(text, file=sys.stderr)
 
-    def _may_send_inputs(self, function: str) -> bool:
-        return function.startswith("Player.") or bool(self._script and self._script.defines(function))
+    def _is_missing_await(self, function: str, filename: str) -> bool:
+        # Canceling a task also discards the coroutines that it was going to await, but outside the user's code.
+        if self._script is None or not self._script.is_users(filename):
+            return False
+        return function.startswith("Player.") or self._script.defines(function)
 
     async def _join(self) -> None:
         plan = self._plan

@@ -57,7 +57,7 @@ class Script:
 
     def traceback(self, error: BaseException) -> str:
         """Format the traceback, keeping only frames from the user's code."""
-        frames = [frame for frame in traceback.extract_tb(error.__traceback__) if self._is_users(frame.filename)]
+        frames = [frame for frame in traceback.extract_tb(error.__traceback__) if self.is_users(frame.filename)]
         lines = [*traceback.format_list(frames), *traceback.format_exception_only(error)]
         if isinstance(error, BaseExceptionGroup):
             lines.append(self.traceback(error.exceptions[0]))
@@ -72,21 +72,22 @@ class Script:
     def has_caused(self, error: BaseException) -> bool:
         """Return whether the error passed through the user's code, or through a method that only the script calls."""
         codes = [frame.f_code for frame, _ in traceback.walk_tb(error.__traceback__)]
-        return any(self._is_users(code.co_filename) or code.co_qualname.startswith("Player.") for code in codes)
+        return any(self.is_users(code.co_filename) or code.co_qualname.startswith("Player.") for code in codes)
 
     def defines(self, qualified_name: str) -> bool:
         """Return whether the script or one of the user's other modules defines a function of this name."""
         outermost = qualified_name.partition(".")[0]
         for module in list(sys.modules.values()):
             names = getattr(module, "__dict__", {})
-            if outermost not in names or not self._is_users(names.get("__file__") or ""):
+            if outermost not in names or not self.is_users(names.get("__file__") or ""):
                 continue
             # An imported function names the module that it came from.
             if getattr(names[outermost], "__module__", None) == module.__name__:
                 return True
         return False
 
-    def _is_users(self, filename: str) -> bool:
+    def is_users(self, filename: str) -> bool:
+        """Return whether the file is the script or one of the user's modules beside it."""
         file = Path(filename)
         is_library = "site-packages" in file.parts or file.is_relative_to(Path(__file__).parents[2])
         is_beside = file.is_file() and file.resolve().is_relative_to(self.path.resolve().parent)
