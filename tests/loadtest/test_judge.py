@@ -37,7 +37,9 @@ def verdict(players, outbox="", *, durable=False, snapshot=False, before_load=Fa
             event = log.event(sign, "t", place(sign) if sign.isupper() else None)
             event.offset = 0 if durable and sign.islower() else place(sign)
             event.known_since = place(sign)
-            membership.segments[-1].events.append(event)
+            segment = membership.segments[-1]
+            segment.events.append(event)
+            segment.recovered += event.known_since <= segment.subscribed_at
     findings = Findings()
     rows = None if outbox is None else [PublishedRow(each, "t", place(each), True) for each in outbox]
     Verifier("room:A", log, rows, {"t"}, in_doubt).add_to(findings)

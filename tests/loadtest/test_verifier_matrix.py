@@ -159,6 +159,7 @@ def judged_after_catching_up(received, *, began="recovered", durable=False, reco
     events = [log.events[str(number)] for number in received]
     segments = [Segment(began, events=events, requested_at=5.4, subscribed_at=5.5)]
     if began == "recovered":
+        segments[0].recovered = sum(number <= 5 for number in received)
         segments.insert(0, Segment("entered", events=[log.events["1"]]))
     log.memberships.append(Membership("ann", True, [Segment("entered", events=list(log.events.values()))], "inside"))
     log.memberships.append(Membership("bob", True, segments, "inside"))
@@ -193,3 +194,19 @@ def test_latest_labels_excuse_no_provable_fault(fault):
         }[fault]
         result = judged_after_catching_up(received, recorded=[3] if fault == "recorded lost" else [])
         assert not result.exact, labels
+
+
+@pytest.mark.parametrize("in_reply", [[], [2]])
+def test_a_live_event_just_after_a_recovery_replaces_nothing(in_reply):
+    missing = 2 + len(in_reply)
+    times = {1: 1.0, 2: 10.05, 3: 10.1, 4: 10.2}
+    events = {number: LoggedEvent(str(number), "moved", None, number, at) for number, at in times.items()}
+    received = [events[number] for number in (2, 3, 4) if number != missing]
+    recovery = Segment("recovered", 1, events=received, requested_at=9.9, subscribed_at=10)
+    recovery.recovered = len(in_reply)
+    witness = Membership("ann", True, [Segment("entered", events=list(events.values()))], "inside")
+    returned = Membership("bob", True, [Segment("entered", events=[events[1]]), recovery], "inside")
+    log = ChannelLog(events={each.id: each for each in events.values()}, memberships=[witness, returned])
+    findings = Findings()
+    Verifier("room:A", log, [], {"moved"}).add_to(findings)
+    assert (findings.counts["lost"], findings.counts["replaced"]) == (1, 0)

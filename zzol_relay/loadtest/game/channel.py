@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections import deque
 from typing import Any
@@ -34,6 +35,8 @@ class Channel:
         self.is_server_side = False
         """Whether the server created this subscription."""
         self.refusal: PlayerError | None = None
+        self.recovery_task: asyncio.Task[Any] | None = None
+        """The SDK task that handled the last subscribe reply, if that reply was a successful recovery."""
         self._shared = shared
         self._log = shared.logs[name]
         self._log.memberships.append(self.membership)
@@ -64,7 +67,7 @@ class Channel:
         self.membership.segments.append(segment)
         self.membership.state = "inside"
 
-    def receive(self, publication: centrifuge.Publication, data: Any) -> None:
+    def receive(self, publication: centrifuge.Publication, data: Any, *, is_recovered: bool = False) -> None:
         tags = publication.tags or {}
         counts = self._shared.meter.counts
         counts["delivered"] += 1
@@ -73,7 +76,9 @@ class Channel:
             sequence = int(tags["sequence"]) if "sequence" in tags else None
             event = self._log.event(tags["id"], tags.get("type", ""), sequence)
             event.offset = event.offset or publication.offset
-            self.membership.segments[-1].events.append(event)
+            segment = self.membership.segments[-1]
+            segment.events.append(event)
+            segment.recovered += is_recovered
         else:
             counts["messages"] += 1
         self.inbox.append((tags.get("type"), data))

@@ -344,13 +344,18 @@ class Connection:
         snapshot = self._decoded(ctx.data)
         requested_at = max(self._connect_started_at, self._failed_at)
         channel.begin_segment(ctx.stream_position, snapshot, recovered=ctx.recovered, requested_at=requested_at)
+        channel.recovery_task = asyncio.current_task() if ctx.recovered else None
         if snapshot is not None:
             self._on_data(snapshot)
         self._changed.set()
 
     def on_publication(self, name: str, publication: centrifuge.Publication) -> None:
         data = self._decoded(publication.data)
-        self._channels[name].receive(publication, data)
+        channel = self._channels[name]
+        # The SDK doesn't mark recovered events, but delivers them in the task that handled the subscribe reply. Live
+        # events come from the task that reads the connection's messages.
+        is_recovered = asyncio.current_task() is channel.recovery_task
+        channel.receive(publication, data, is_recovered=is_recovered)
         self._outages.on_event(time.monotonic())
         self._on_data(data)
         self._changed.set()

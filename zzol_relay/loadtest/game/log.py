@@ -36,6 +36,8 @@ class Segment:
     """A lower bound on when the player sent the successful subscribe request."""
     subscribed_at: float = -math.inf
     """When the player received the subscribe reply."""
+    recovered: int = 0
+    """How many of the first ``events`` came with the subscribe reply."""
 
 
 @dataclasses.dataclass(slots=True)

@@ -35,8 +35,6 @@ _OUTSIDE = -1
 """The segment index that stands for the time before a player first subscribed."""
 _FLAWS = {"lost": "missed an event", "duplicated": "received a duplicate", "inverted": "received an event out of order"}
 _MAX_EXAMPLES = 3
-_PUBLISH_TIME_MARGIN_SECONDS = 0.25
-"""Allows for the delivery latency that an estimated publish time includes."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -221,10 +219,10 @@ class Verifier:
             return "lost"
         if self._log.durable and returns:
             return "live_only"
-        if self._may_be_replaced_in_subscribe(gap.event, membership.segments[first]):
-            return "replaced_in_subscribe"
         # With several labels, a replaced event can lie inside one recovery, so include the first segment.
         segments = membership.segments[first : gap.last + 1]
+        if any(self._may_be_replaced_in_subscribe(gap.event, each) for each in segments):
+            return "replaced_in_subscribe"
         return "replaced" if any(self._may_be_replaced_in_recovery(gap.event, each) for each in segments) else "lost"
 
     def _predates(self, event: LoggedEvent, membership: Membership) -> bool:
@@ -246,22 +244,21 @@ class Verifier:
         was_away = segment.began == "recovered" and published_at < segment.requested_at
         if was_away or published_at > segment.subscribed_at:
             return False
-        return any(each.type == event.type for each in self._newer_direct_events(event, segment))
+        return any(each.type == event.type for each in self._newer_direct_events(event, segment.events))
 
     def _may_be_replaced_in_recovery(self, event: LoggedEvent, segment: Segment) -> bool:
         """Return whether the segment began with a recovery that included a newer direct event.
 
-        Clients can't see ``latest`` labels, so any such event may have replaced this one. An event that was published
-        after the recovery can't have.
+        Clients can't see ``latest`` labels, so any such event may have replaced this one. An event that arrived
+        after the subscribe reply can't have.
         """
         if self._log.durable or segment.began != "recovered":
             return False
-        recovered_by = segment.subscribed_at + _PUBLISH_TIME_MARGIN_SECONDS
-        newer = self._newer_direct_events(event, segment)
-        return any(self._latest_publish_time(each) <= recovered_by for each in newer)
+        in_reply = segment.events[: segment.recovered]
+        return any(self._newer_direct_events(event, in_reply))
 
-    def _newer_direct_events(self, event: LoggedEvent, segment: Segment) -> Iterator[LoggedEvent]:
-        direct = (each for each in segment.events if each not in self._recorded)
+    def _newer_direct_events(self, event: LoggedEvent, among: Iterable[LoggedEvent]) -> Iterator[LoggedEvent]:
+        direct = (each for each in among if each not in self._recorded)
         # Direct events on a durable stream have no offsets.
         if self._log.durable:
             return (each for each in direct if each.known_since > event.known_since)
