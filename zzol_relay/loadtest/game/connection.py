@@ -49,8 +49,10 @@ class Connection:
         token: str,
         headers: Mapping[str, str],
         outages: Outages,
+        has_begun_load: Callable[[], bool],
     ) -> None:
         self._outages = outages
+        self._has_begun_load = has_begun_load
         self._shared = shared
         self._player = player
         self._on_data = on_data
@@ -356,6 +358,7 @@ class Connection:
         # events come from the task that reads the connection's messages.
         is_recovered = asyncio.current_task() is channel.recovery_task
         channel.receive(publication, data, is_recovered=is_recovered)
+        self._shared.meter.counts["delivered under load"] += self._has_begun_load()
         self._outages.on_event(time.monotonic())
         self._on_data(data)
         self._changed.set()

@@ -57,6 +57,8 @@ class Device:
     was_refused: bool = False
     """Whether the game refused an input during this turn, even if the script caught the exception."""
     is_joining: bool = False
+    has_begun_load: bool = False
+    """Whether the player's whole room has joined and started to play."""
     has_departed: bool = False
     """Whether the test has disconnected the player for good, because its room stopped before the end of the load."""
     steps_without_input: set[object] = dataclasses.field(default_factory=set)
@@ -219,6 +221,7 @@ class Player:
             token=token,
             headers=headers,
             outages=device.outages,
+            has_begun_load=lambda: device.has_begun_load,
         )
         return await device.connection.open()
 

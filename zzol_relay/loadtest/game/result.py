@@ -183,9 +183,9 @@ class GameResult(Result):
         # Exclude the ramp-up, so that events delivered while joining can't mask a load that delivers none.
         has_ramped_up = self.plan.ramp_up and self.seconds >= self.plan.duration
         delivered = self.measured.counts["delivered"] if has_ramped_up else counts["delivered"]
-        plateaus = [each for each in self.stages if each.stage.holds_level and each.stage.rooms]
-        if plateaus and self.seconds >= self.plan.duration:
-            delivered = sum(each.meter.counts["delivered"] for each in plateaus)
+        # With stages, rooms can join at any time.
+        if self.plan.stages:
+            delivered = counts["delivered under load"]
         return "" if delivered else "no event reached a player"
 
     @property

@@ -102,6 +102,8 @@ class Room:
         """
         self._planned_until = end
         self._load_began = end - self._plan.end_of(self.number)
+        for device in self.devices:
+            device.has_begun_load = True
         async with asyncio.TaskGroup() as tasks:
             player_tasks = [
                 tasks.create_task(run_owned(functools.partial(self._keep_playing, player, device, end)))
