@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections import Counter, defaultdict
+from collections.abc import Iterator
 
 _BUCKETS_PER_LOG_UNIT = 100
 """Histogram buckets per factor of e, which makes latencies accurate to half a percent."""
@@ -38,6 +39,38 @@ class Meter:
     """Counts of each error message, including refusals."""
     refusals: Counter[str] = dataclasses.field(default_factory=Counter)
     """The part of ``errors`` that the game refused under its rules."""
+    load_began: float | None = None
+    """The load's start in ``time.monotonic()`` time. Set only in runs with stages, which need ``by_start``."""
+    by_start: defaultdict[int, Meter] = dataclasses.field(default_factory=lambda: defaultdict(Meter))
+    """A copy of the operations' outcomes and latencies, by the second of the load in which each operation began."""
+
+    def count_outcome(self, name: str, began: float, count: int = 1) -> None:
+        """Count the outcome of an operation that began at this time."""
+        self.counts[name] += count
+        if second := self._second_of(began):
+            second.counts[name] += count
+
+    def record_latency(self, metric: str, began: float, ended: float) -> None:
+        seconds = ended - began
+        self.took[metric].add(seconds)
+        if second := self._second_of(began):
+            second.took[metric].add(seconds)
+
+    def _second_of(self, began: float) -> Meter | None:
+        if self.load_began is None:
+            return None
+        return self.by_start[max(0, int(began - self.load_began))]
+
+    def split_by_start(self, second: int) -> Iterator[tuple[int, Meter]]:
+        """Yield the measurements with the second in which they began. Those without a start belong to ``second``."""
+        rest = Meter()
+        rest.add(self)
+        for start, part in self.by_start.items():
+            rest.counts -= part.counts
+            for metric, latencies in part.took.items():
+                rest.took[metric] -= latencies
+            yield start, part
+        yield second, rest
 
     def record_error(self, text: str, count: int = 1, *, is_refusal: bool = False) -> None:
         # The text may come from the server. Control characters must not reach the terminal.
@@ -63,6 +96,8 @@ class Meter:
         taken, new = Meter(self.counts, self.took, self.errors, self.refusals), Meter()
         self.counts, self.took, self.errors = new.counts, new.took, new.errors
         self.refusals = new.refusals
+        taken.by_start = self.by_start
+        self.by_start = new.by_start
         return taken
 
     @property

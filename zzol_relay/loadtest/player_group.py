@@ -133,6 +133,8 @@ class PlayerGroup(abc.ABC, Generic[_Command]):
 
     async def _load(self) -> None:
         began = await self._commands.get()
+        if self._plan.stages:
+            self._meter.load_began = began
         async with asyncio.TaskGroup() as tasks:
             reporting = tasks.create_task(_report_seconds(self._pipe, self._meter, began, self._inside))
             playing = self._begin(tasks, began + self._plan.duration)

@@ -147,6 +147,8 @@ class Result:
     """The traceback of an error in the test script."""
     join_failure: str = ""
     """Why a room failed to join during the ramp-up, which stops the load."""
+    _by_start: defaultdict[int, Meter] = dataclasses.field(default_factory=lambda: defaultdict(Meter))
+    """Like ``timeline``, but with each operation in the second in which it began. Empty without stages."""
     _reports: Counter[int] = dataclasses.field(default_factory=Counter)
 
     def __post_init__(self) -> None:
@@ -155,14 +157,23 @@ class Result:
     def add(self, second: int, meter: Meter) -> None:
         self.total.add(meter)
         self.timeline[second].add(meter)
+        self._add_by_start(second, meter)
         if second >= self.plan.measured_from:
             self.measured.add(meter)
 
     def add_rest(self, meter: Meter) -> None:
         """Add what a process has measured since its last whole second."""
         self.total.add(meter)
+        self._add_by_start(math.floor(self.seconds), meter)
         if self.seconds > self.plan.measured_from:
             self.measured.add(meter)
+
+    def _add_by_start(self, second: int, meter: Meter) -> None:
+        if not self.plan.stages:
+            return
+        for start, part in meter.split_by_start(second):
+            # Players play on after the planned end, so that the open turns can finish. That belongs to the last stage.
+            self._by_start[min(start, self.plan.stages[-1].end - 1)].add(part)
 
     def add_second(self, process: int, second: Second) -> bool:
         """Add one process's report for a second. Return whether all processes have now reported that second."""
@@ -265,8 +276,10 @@ class Result:
 
     def _stage_result(self, stage: Stage, end: int) -> StageResult:
         meter = Meter()
+        load = 0
         for second in range(stage.start, end):
-            meter.add(self.timeline[second])
+            meter.add(self._by_start[second])
+            load += sum(self.timeline[second].counts[name] for name in self._load_counters)
         samples = self._samples_of_stage(meter)
         thresholds = self.plan.thresholds if stage.holds_level else ()
         evaluations = [threshold.evaluate(samples)._replace(stage=stage.number) for threshold in thresholds]
@@ -274,7 +287,7 @@ class Result:
             stage=stage,
             end=end,
             players=self.timeline[end - 1].counts["inside"],
-            rate=sum(meter.counts[name] for name in self._load_counters) / (end - stage.start),
+            rate=load / (end - stage.start),
             meter=meter,
             latencies={row: _figures(latencies) for row, latencies in samples.rows.items() if latencies},
             evaluations=[each for each in evaluations if each.value is not None],

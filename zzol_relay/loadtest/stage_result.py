@@ -10,7 +10,7 @@ from zzol_relay.loadtest.thresholds import Evaluation
 
 
 class StageResult(NamedTuple):
-    """The sum of a stage's seconds in the timeline.
+    """The measurements of the operations that began in a stage.
 
     - ``end``: when the stage ended, which is earlier than planned if the run was stopped.
     - ``players``: how many players were connected at that time.

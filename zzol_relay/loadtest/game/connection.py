@@ -341,7 +341,7 @@ class Connection:
         if channel is self._main_channel and channel.membership.segments:
             meter.counts["recovered" if ctx.recovered else "not_recovered"] += 1
             meter.counts["back after a cut"] += self.is_cut_off
-            meter.took["return"].add(time.monotonic() - self._connect_started_at)
+            meter.record_latency("return", self._connect_started_at, time.monotonic())
             self.is_cut_off = False
         snapshot = self._decoded(ctx.data)
         requested_at = max(self._connect_started_at, self._failed_at)

@@ -102,10 +102,10 @@ def timed_step(shared: Shared, device: Device, row: str) -> Iterator[None]:
         raise
     finally:
         device.steps_without_input.discard(marker)
-    seconds = time.monotonic() - began
-    shared.meter.took[key].add(seconds)
+    ended = time.monotonic()
+    shared.meter.record_latency(key, began, ended)
     if row == "play" and device.has_waited:
-        shared.meter.took[ACTIVE_TURN].add(seconds)
+        shared.meter.record_latency(ACTIVE_TURN, began, ended)
 
 
 def _pop_timed_out_steps(device: Device, error: BaseException) -> Iterator[str]:
@@ -293,12 +293,13 @@ class Player:
             raise RuntimeError(_NOT_ENTERED)
         device.has_called_send = True
         self._begin_input()
+        began = time.monotonic()
         try:
             await device.connection.send(data)
         except ConnectionError as error:
             self._cancel_if_departed()
             if self._is_under_load():
-                self._count_error(error)
+                self._count_error(error, began)
                 device.last_input_failed = True
             raise
         self._shared.meter.counts["sends"] += self._is_under_load()
@@ -421,36 +422,37 @@ class Player:
         if not self._is_under_load():
             return await answer
         self._shared.meter.counts["inputs begun"] += 1
+        began = time.monotonic()
         try:
             result = await answer
         except RefusedError as error:
-            self._count_input("refused", broke=isinstance(error, ServerError), is_move=is_move)
+            self._count_input("refused", began, broke=isinstance(error, ServerError), is_move=is_move)
             self._shared.meter.counts["internal errors"] += isinstance(error, ServerError)
-            self._count_error(error)
+            self._count_error(error, began)
             raise
         except ConnectionError as error:
             self._cancel_if_departed()
-            self._count_error(error)
-            self._count_input("uncertain", broke=True, is_move=is_move)
+            self._count_error(error, began)
+            self._count_input("uncertain", began, broke=True, is_move=is_move)
             raise
         except asyncio.CancelledError:
             self._device.cancelled_inputs += 1
             raise
-        self._count_input("acknowledged", broke=False, is_move=is_move)
+        self._count_input("acknowledged", began, broke=False, is_move=is_move)
         return result
 
     def _count_redirect(self) -> None:
         self._shared.meter.counts["redirects"] += self._is_under_load()
 
-    def _count_error(self, error: Exception) -> None:
+    def _count_error(self, error: Exception, began: float) -> None:
         if is_error(error):
-            self._shared.meter.counts["errors"] += 1
+            self._shared.meter.count_outcome("errors", began)
             self._device.counted_errors.append(error)
 
-    def _count_input(self, outcome: str, *, broke: bool, is_move: bool) -> None:
+    def _count_input(self, outcome: str, began: float, *, broke: bool, is_move: bool) -> None:
         """Count an input's outcome. Inputs interrupted by the end of the load have no outcome and aren't counted."""
         self._shared.meter.counts["sent"] += 1
-        self._shared.meter.counts[outcome] += 1
+        self._shared.meter.count_outcome(outcome, began)
         self._device.last_input_unanswered = outcome == "uncertain"
         self._device.was_refused |= outcome == "refused"
         self._device.last_input_failed = broke

@@ -203,7 +203,7 @@ class Room:
             self._meter.record_error(text, is_refusal=is_refusal(cause))
         finally:
             del self._turn_began[player.seat]
-        new_errors = self._count_errors(device, cause, uncaught)
+        new_errors = self._count_errors(device, cause, uncaught, began)
         # In a turn-based game, most calls to play() send nothing. Including them would mask the moves that fail.
         is_idle = cause is None and not device.has_waited and not device.has_called_send
         if is_idle:
@@ -228,15 +228,17 @@ class Room:
             return "errors"
         return "refused" if turn.refused or device.was_refused else "ok"
 
-    def _count_errors(self, device: Device, cause: BaseException | None, uncaught: list[BaseException]) -> int:
+    def _count_errors(
+        self, device: Device, cause: BaseException | None, uncaught: list[BaseException], began: float
+    ) -> int:
         """Count the turn's errors that ``Player`` hasn't already counted, and return how many there were."""
         # Canceled inputs count as timeouts, unless a different error ended the turn and made a TaskGroup cancel them.
         timeouts = device.cancelled_inputs if cause is None or isinstance(cause, TimeoutError) else 0
         is_new_error = cause is not None and is_error(cause) and cause not in device.counted_errors
         errors = max(timeouts, is_new_error)
         errors += sum(isinstance(each, RefusedError) and each.code in ERRORS_IF_UNCAUGHT for each in uncaught)
-        self._meter.counts["timed out"] += timeouts
-        self._meter.counts["errors"] += errors
+        self._meter.count_outcome("timed out", began, timeouts)
+        self._meter.count_outcome("errors", began, errors)
         return errors
 
     async def _call(

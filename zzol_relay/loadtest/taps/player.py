@@ -114,14 +114,14 @@ class Player(ChannelClient):
             if not self._has_left:
                 is_error = not failure.refused or failure.is_overload or failure.code in (0, *ERRORS_IF_UNCAUGHT)
                 self._meter.record_error(str(failure), is_refusal=not is_error)
-                self._meter.counts["errors"] += is_error
+                self._meter.count_outcome("errors", now, is_error)
                 count_turns(self._meter, "errors" if is_error else "refused")
-            self._meter.counts["refused" if failure.refused else "uncertain"] += 1
+            self._meter.count_outcome("refused" if failure.refused else "uncertain", now)
             if failure.refused:
                 self.sent.refused.append(number)
             return failure
         self.sent.acknowledged.append(number)
-        self._meter.counts["acknowledged"] += 1
+        self._meter.count_outcome("acknowledged", now)
         count_turns(self._meter, "ok")
         return None
 
@@ -197,13 +197,13 @@ class Player(ChannelClient):
         except (LookupError, OverflowError, TypeError, ValueError):
             self._meter.record_error(ALTERED)
         else:
-            self._meter.took[metric].add(now - sent)
+            self._meter.record_latency(metric, sent, now)
             self._meter.counts["delivered"] += 1
 
     async def on_subscribed(self, ctx: centrifuge.SubscribedContext) -> None:
         now, is_back = time.monotonic(), bool(self._subscribed_at)
         self.durable = ctx.stream_position is not None and ctx.stream_position.epoch.startswith("db-")
-        self._meter.took["return" if is_back else "join"].add(now - self._connect_started_at)
+        self._meter.record_latency("return" if is_back else "join", self._connect_started_at, now)
         if is_back:
             self._meter.counts["recovered" if ctx.recovered else "not_recovered"] += 1
             # A durable stream never recovers taps, but must deliver all recorded events regardless of ctx.recovered.

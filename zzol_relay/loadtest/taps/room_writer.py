@@ -89,6 +89,8 @@ class RoomWriter:
         return any(thread.is_alive() for thread in self._threads)
 
     def start(self, began: float) -> None:
+        if self.plan.stages:
+            self._meter.load_began = began
         count = min(_THREADS, self.plan.rooms)
         for number in range(count):
             self._threads.append(threading.Thread(target=self._run, args=(number, count, began), daemon=True))
@@ -187,12 +189,12 @@ class RoomWriter:
             self.record(plan.channel(room), plan.message(plan.publishers, number, now), commit=commit)
         except (SQLAlchemyError, RelayError, OSError) as error:
             with self._lock:
-                self._meter.counts["failed"] += 1
-                self._meter.counts["errors"] += 1
+                self._meter.count_outcome("failed", now)
+                self._meter.count_outcome("errors", now)
                 self._meter.record_error(f"transaction: {format_error(error)}")
             return
         with self._lock:
-            self._meter.counts["committed" if commit else "rolled_back"] += 1
+            self._meter.count_outcome("committed" if commit else "rolled_back", now)
             if commit:
                 sent.acknowledged.append(number)
-                self._meter.took["commit"].add(time.monotonic() - now)
+                self._meter.record_latency("commit", now, time.monotonic())
