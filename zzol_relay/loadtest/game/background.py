@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import gc
 import threading
+import traceback
 from collections.abc import Callable
 from typing import Any
 
@@ -19,6 +20,8 @@ from zzol_relay.loadtest.meter import Meter
 
 _EXPECTED = (RefusedError, ConnectionError, TimeoutError)
 """The exceptions that would end only a turn if they escaped from ``play``."""
+_OWN_PACKAGES = ("centrifuge", "websockets", "zzol_relay.loadtest", "zzol_relay.base")
+"""The code that runs the load test's own tasks, whose failures the report already counts."""
 
 
 class BackgroundErrors:
@@ -70,7 +73,9 @@ class BackgroundErrors:
             self._loop.call_soon_threadsafe(self._report, error)
 
     def _report(self, error: BaseException | None) -> None:
-        if error is None or isinstance(error, asyncio.CancelledError) or not self._script.has_caused(error):
+        if error is None or isinstance(error, asyncio.CancelledError):
+            return
+        if _is_internal(error) and not self._script.has_caused(error):
             return
         while isinstance(error, BaseExceptionGroup):
             bugs = error.split(_EXPECTED)[1]
@@ -82,3 +87,16 @@ class BackgroundErrors:
             self._meter.record_error(text, is_refusal=is_refusal(error))
             # Player has already counted the errors of inputs.
             self._meter.counts["errors"] += isinstance(error, TimeoutError)
+
+
+def _is_internal(error: BaseException) -> bool:
+    """Return whether the error comes from the load test or from the libraries that its connections use."""
+    if error.__traceback__ is None:
+        # The libraries also set errors on their futures without raising them, so only the type shows the origin.
+        return isinstance(error, OSError) or _is_in(type(error).__module__, (*_OWN_PACKAGES, "aiohttp"))
+    frames = traceback.walk_tb(error.__traceback__)
+    return any(_is_in(frame.f_globals.get("__name__", ""), _OWN_PACKAGES) for frame, _ in frames)
+
+
+def _is_in(module: str, packages: tuple[str, ...]) -> bool:
+    return any(f"{module}.".startswith(f"{package}.") for package in packages)
