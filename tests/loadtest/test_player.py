@@ -146,3 +146,13 @@ async def test_a_request_after_the_room_has_stopped_is_no_mistake_in_the_script(
     await device.close()
     with pytest.raises(ConnectionError, match="has left"):
         await player_on(device).request("GET", "/state")
+
+
+async def test_check_gets_a_connection_error_from_a_player_whose_room_has_stopped():
+    player = player_on(Device("", Mock(), Mock(), has_departed=True))
+    with pytest.raises(asyncio.CancelledError):
+        await player.rpc("score")
+    player._shared.load_is_over = True
+    for call in (lambda: player.request("GET", "/score"), lambda: player.wait_for("scored")):
+        checked = await run_check(Mock(), call, 50)
+        assert checked.error.startswith("ConnectionError: the room of ann has stopped")

@@ -189,7 +189,7 @@ class Player:
             RefusedError: The response status is 307, 308, or at least 400. The error's ``code`` is the status.
             ConnectionError: There was no response.
         """
-        self._cancel_if_departed()
+        self._require_presence()
         is_move = method.upper() not in _READING_METHODS
         answer = self._device.browser.request(method, path, self.headers, json, form, self._count_redirect)
         return await self._send(answer, is_move=is_move)
@@ -206,7 +206,7 @@ class Player:
         """
         if not isinstance(channel, str) or not isinstance(token, str):
             raise TypeError(f"enter() takes two strings, not {type(channel).__name__} and {type(token).__name__}")
-        self._cancel_if_departed()
+        self._require_presence()
         device = self._device
         device.has_waited = True
         if device.connection:
@@ -287,7 +287,7 @@ class Player:
         Args:
             data: The data to pass to the callback.
         """
-        self._cancel_if_departed()
+        self._require_presence()
         device = self._device
         if device.connection is None:
             raise RuntimeError(_NOT_ENTERED)
@@ -330,8 +330,9 @@ class Player:
             ConnectionError: No matching event arrived, and the player was disconnected or told to reload its state in
                 the meantime.
         """
+        connection = self._connection()
         try:
-            return await self._connection().wait_for(type, where, channel)
+            return await connection.wait_for(type, where, channel)
         except (ConnectionError, TimeoutError):
             self._cancel_if_departed()
             raise
@@ -394,13 +395,19 @@ class Player:
             # pytest.fail() raises a BaseException.
             self._shared.on_watch_error(error)
 
+    def _require_presence(self) -> None:
+        """Refuse a new call on a player whose room has stopped. After the load, the caller may be ``check()``."""
+        if self._device.has_departed and self._shared.load_is_over:
+            raise ConnectionError(f"the room of {self.name} has stopped early, so the player is disconnected")
+        self._cancel_if_departed()
+
     def _cancel_if_departed(self) -> None:
         """End a background task that has outlived its room, so that it adds neither load nor errors."""
         if self._device.has_departed:
             raise asyncio.CancelledError
 
     def _connection(self) -> Connection:
-        self._cancel_if_departed()
+        self._require_presence()
         self._device.has_waited = True
         if self._device.connection is None:
             raise RuntimeError(_NOT_ENTERED)

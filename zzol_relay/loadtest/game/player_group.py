@@ -315,6 +315,7 @@ class _GameGroup(PlayerGroup[Compare]):
             self._report_progress(began)
         assert self._background
         self._background.end_load()
+        self._shared.load_is_over = True
         await self._cancel_departures()
         await self._reconnect(self._rooms)
         self._pipe.send(Played(set(self._shared.logs), self._types(), self._streams()))

@@ -85,3 +85,4 @@ class Shared:
     steps: set[str] = dataclasses.field(default_factory=set)
     turns: Counter[Turn] = dataclasses.field(default_factory=Counter)
     load_has_begun: bool = False
+    load_is_over: bool = False
