@@ -824,3 +824,19 @@ async def test_only_the_handler_follows_its_schema_map(has_listener, shop, engin
     finally:
         execute(engine, f"DROP DATABASE {tenant}")
     assert (shop.effects.count(), shop.calls) == (0, {1: 1, 2: 1})
+
+
+@ON_ONE_DATABASE
+async def test_a_listener_sees_no_trace_of_the_handlers_option_on_the_relays_statements(shop):
+    tags = {}
+
+    @events.listens_for(shop.engine, "before_cursor_execute")
+    def note_tag(connection, cursor, sql, parameters, context, many):
+        tags[sql.partition(" (")[0]] = context.execution_options.get("tag", "none")
+
+    def handle(session, event):
+        session.connection().execution_options(tag="billing")
+        write(session, event)
+
+    await shop.consume(handle, [1])
+    assert (tags["INSERT INTO effect"], tags["INSERT INTO zzol_inbox_event"]) == ("billing", "none")

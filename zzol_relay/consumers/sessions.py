@@ -120,7 +120,9 @@ class SessionScope:
         raise FlushError(f"the session has changes after {_MAX_FLUSHES} flushes; does a listener add some each time?")
 
     def prepare_for_next(self) -> bool:
-        if self._guard.gate.has_leftovers or not self._sharing.is_pristine():
+        if self._guard.gate.has_leftovers or self._savepoints.handler_options is not None:
+            return False
+        if not self._sharing.is_pristine():
             return False
         self.objects.keep()
         # Detach the objects as Session.close() would: they keep their values, and the next handler loads fresh ones.

@@ -91,6 +91,19 @@ def call_at_checkin(connection: Connection, callback: Callable[[Any], object]) -
     pooled._connection_record.finalize_callback.append(callback)
 
 
+def replace_execution_options(connection: Connection, options: Mapping[str, Any]) -> None:
+    """Give the connection back ``options``, an earlier result of ``get_execution_options()``.
+
+    The public API can't remove an option, so the fallback sets the others to None, which SQLAlchemy treats as unset.
+    """
+    if "_execution_options" in vars(connection):
+        vars(connection)["_execution_options"] = options
+        return
+    current = connection.get_execution_options()
+    changed = [name for name in {*current, *options} if current.get(name) is not options.get(name)]
+    connection.execution_options(**{name: options.get(name) for name in changed})
+
+
 # Sessions
 
 

@@ -9,7 +9,7 @@ import re
 import sysconfig
 import traceback
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import PurePath
 from types import CodeType
 from typing import Any
@@ -18,6 +18,7 @@ from zzol_relay.base.reporting.masking import mask_url
 from zzol_relay.base.reporting.pydantic_errors import invalid_fields
 
 # Maximum lengths, in characters.
+_UNPRINTABLE = "its message cannot be printed"
 _KEPT_MESSAGE = "_zzol_relay_message"
 MAX_ERROR = 500
 MAX_LOCATION = 200
@@ -224,12 +225,16 @@ def safe_str(error: BaseException) -> str:
     try:
         return str(error).encode(errors="replace").decode()
     except Exception:
-        return str(vars(error).get(_KEPT_MESSAGE, "its message cannot be printed"))
+        return str(vars(error).get(_KEPT_MESSAGE, _UNPRINTABLE))
 
 
-def keep_message(error: BaseException) -> None:
-    """Remember the error's message for ``safe_str``, because the objects that it prints are about to expire."""
-    vars(error)[_KEPT_MESSAGE] = safe_str(error)
+@contextmanager
+def keeping_message(error: BaseException) -> Iterator[None]:
+    """Let ``safe_str`` return the error's present message if the block expires the objects that it prints."""
+    message = safe_str(error)
+    yield
+    if safe_str(error) == _UNPRINTABLE:
+        vars(error)[_KEPT_MESSAGE] = message
 
 
 def _first_line(error: BaseException) -> str:

@@ -10,7 +10,7 @@ listeners.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
@@ -19,8 +19,9 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from zzol_relay.base.database.connections.errors import ConnectionLostError, RolledBackError, is_missing_savepoint
+from zzol_relay.base.database.sqlalchemy_private import replace_execution_options
 from zzol_relay.base.errors import RelayError
-from zzol_relay.base.reporting.error_report import keep_message
+from zzol_relay.base.reporting.error_report import keeping_message
 from zzol_relay.consumers.sql.driver import send_to_driver
 from zzol_relay.consumers.timeouts import HandlerTimeout, HandlerTimeoutError
 from zzol_relay.consumers.transactions.guard import SessionGuard
@@ -63,7 +64,8 @@ class Savepoints:
         self._objects = objects
         self._timeout = timeout
         self._own_options = connection.get_execution_options()
-        self._handler_options: dict[str, Any] = {}
+        self.handler_options: Mapping[str, Any] | None = None
+        """The connection's execution options as a successful handler left them, if it changed any."""
 
     @contextmanager
     def around_handler(self, was_committed: Callable[[], bool]) -> Iterator[HandlerOutcome]:
@@ -92,16 +94,8 @@ class Savepoints:
 
     def restore_handler_options(self) -> None:
         """Give the last handler's execution options back to the commit, which may flush its changes."""
-        if self._handler_options:
-            self._connection.execution_options(**self._handler_options)
-
-    def _suspend_handler_options(self) -> None:
-        """Keep the relay's statements from following the handler, for example into a tenant's database."""
-        own = self._own_options
-        current = self._connection.get_execution_options()
-        self._handler_options = {name: value for name, value in current.items() if value is not own.get(name)}
-        # SQLAlchemy can't remove an option, but treats None as unset.
-        self._connection.execution_options(**{name: own.get(name) for name in self._handler_options})
+        if self.handler_options is not None:
+            replace_execution_options(self._connection, self.handler_options)
 
     def _end(self, error: Exception | None, was_committed: Callable[[], bool]) -> bool:
         """Release the savepoint, or roll back to it. Returns whether the handler has committed the transaction."""
@@ -113,8 +107,11 @@ class Savepoints:
         if not connection.in_transaction():
             # SQLAlchemy rolls back everything if a flush fails.
             raise error or RelayError("the handler caught the error of a flush; put that step into begin_nested()")
-        if connection.get_execution_options() is not self._own_options:
-            self._suspend_handler_options()
+        options = connection.get_execution_options()
+        if options is not self._own_options:
+            # Keep the relay's statements from following the handler, for example into a tenant's database.
+            self.handler_options = options if error is None else None
+            replace_execution_options(connection, self._own_options)
         survived = _try(connection, "RELEASE SAVEPOINT zzol_handler") if error is None else self._undo(error)
         if survived:
             return False
@@ -133,8 +130,8 @@ class Savepoints:
         except DBAPIError as error:
             if not is_missing_savepoint(error):
                 raise
-        keep_message(failure)
-        self._objects.undo_handler()
+        with keeping_message(failure):
+            self._objects.undo_handler()
         # They are all this handler's, because a successful handler with a callback is the last in its transaction.
         discard_callbacks(self._session)
         return _try(self._connection, "ROLLBACK TO SAVEPOINT zzol_handler")
