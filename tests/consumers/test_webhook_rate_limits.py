@@ -2,6 +2,7 @@
 
 import time
 from contextlib import closing
+from unittest import mock
 
 import pytest
 
@@ -10,6 +11,7 @@ from tests.support.consumers import FAST, ORDERS, add_entry, add_numbers, group_
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter
+from zzol_relay.consumers.webhooks.rate_limits import Limited, RateLimits
 from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed, LoopFailed
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
@@ -113,3 +115,13 @@ def test_a_probe_lengthens_the_pause_of_a_backend_that_limits_everyone(backend, 
     start()
     wait_until(lambda: len(times) >= 5)
     assert times[4] - times[0] >= 4 * 0.2
+
+
+async def test_a_quota_that_ignores_probes_is_recognized_as_a_limit_for_everyone():
+    client = mock.Mock(post=mock.AsyncMock(return_value=None))
+    limits = RateLimits(client)
+    error = mock.Mock(retry_after=0)
+    rooms = set("ABCDEFGH")
+    assert [await limits.after_refusal(rooms, error) for _ in range(3)][-1] is Limited.SEVERAL_CHANNELS
+    assert [await limits.after_refusal({room}, error) for room in "ABCDE"][-1] is Limited.EVERYONE
+    assert {await limits.after_refusal(rooms, error) for _ in range(10)} == {Limited.EVERYONE}

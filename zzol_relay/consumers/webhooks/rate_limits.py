@@ -8,10 +8,14 @@ counts requests refuses them too. If it accepts them, the request's channels are
 until one is accepted.
 
 Probes must not add to the load of a backend that limits everyone, so they replace the next requests.
+
+A backend's quota may not count probes, and separate requests would use it up much faster. So if several isolated
+channels are refused in a row, the limit is again taken to apply to everyone, and no channel is isolated for a while.
 """
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from enum import Enum, auto
 
@@ -20,6 +24,8 @@ from zzol_relay.consumers.webhooks.requests import Request, WebhookClient, Webho
 _REFUSALS_BEFORE_PROBES = 3
 _PROBES = 2
 """A single probe could get through just because the backend's quota has been replenished."""
+_CHANNELS_THAT_MEAN_EVERYONE = 5
+_NO_ISOLATION_SECONDS = 120.0
 _MAX_CHANNELS = 10_000
 
 
@@ -41,6 +47,9 @@ class RateLimits:
         self._isolated: set[str] = set()
         # The channels of the last refused request, unless a request has been accepted since.
         self._last_refused: set[str] = set()
+        self._refused_in_a_row: set[str] = set()
+        """The isolated channels that have been refused since a request was last accepted."""
+        self._no_isolation_until = 0.0
         self._skipped_errors: list[WebhookError] = []
 
     def skip_request(self) -> WebhookError | None:
@@ -49,6 +58,7 @@ class RateLimits:
 
     def after_acceptance(self, channels: set[str]) -> None:
         self._last_refused = set()
+        self._refused_in_a_row.clear()
         self._isolated -= channels
         for channel in channels:
             self._refusals.pop(channel, None)
@@ -62,7 +72,14 @@ class RateLimits:
             return Limited.ONE_CHANNEL
         self._client.back_off(error.retry_after)
         if is_isolated:
-            return Limited.SEVERAL_CHANNELS
+            self._refused_in_a_row |= channels
+            if len(self._refused_in_a_row) < _CHANNELS_THAT_MEAN_EVERYONE:
+                return Limited.SEVERAL_CHANNELS
+            self._isolated.clear()
+            self._refused_in_a_row.clear()
+            self._no_isolation_until = time.monotonic() + _NO_ISOLATION_SECONDS
+        if time.monotonic() < self._no_isolation_until:
+            return Limited.EVERYONE
         if self._count_refusal(channels) and await self._accepts_probes(error):
             self._isolated |= channels
             return Limited.SEVERAL_CHANNELS
