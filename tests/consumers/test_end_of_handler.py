@@ -225,6 +225,7 @@ def kept_stream(shop, session, number, call):
         session.execute(WRITE, row(number))
     shop.stream = session.execute(MANY_ROWS, execution_options={"yield_per": 10})
     shop.stream.fetchone()
+    next(iter(shop.stream.cursor))
     call()
 
 
