@@ -133,7 +133,7 @@ def _columns_not_loaded(record: Record, row: Any) -> list[Key]:
 
 def _will_store_default(column: Any, cls: type, name: str) -> bool:
     """Return whether inserting a row without this column is sure to store the default of the field ``name``."""
-    is_expression = not hasattr(column, "server_default")
+    is_expression = not hasattr(column, "nullable")
     # The database computes an expression, and the flush may fill in a key.
     if is_expression or column.primary_key or column.foreign_keys:
         return False
