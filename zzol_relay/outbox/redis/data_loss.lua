@@ -25,9 +25,11 @@ local function is_needed_again(entry_id, event)
   return field_of(event, 'formerids') and #call('XRANGE', KEYS[1], entry_id, entry_id) == 0
 end
 
--- Return an entry's fields by name, or nil if the entry is no longer in the stream.
-local function read_entry(entry_id)
-  local entry = call('XRANGE', KEYS[1], entry_id, entry_id)[1]
+-- Return an entry's fields by name, or nil if the entry is no longer in the stream. If the stream is unreadable, only
+-- an ordered event fails, because its sequence number can't be checked. Any other event remains a duplicate.
+local function read_entry(entry_id, ordered)
+  local read = ordered and call or redis.pcall
+  local entry = read('XRANGE', KEYS[1], entry_id, entry_id)[1]
   if not entry then
     return nil
   end
@@ -71,7 +73,7 @@ local function is_new_again(k, entry_id, event, ordered)
   if mode == 'once' or mode == 'replay' then
     return false
   end
-  local entry = read_entry(entry_id)
+  local entry = read_entry(entry_id, ordered)
   if not entry then
     -- The trimmed entry's channel is unknown. Risk repeating a direct event rather than losing a recorded one.
     return ordered and is_ahead_of_channel(k, event)
