@@ -249,9 +249,11 @@ def test_a_reader_that_has_got_nothing_is_unjudged():
     assert [one.kind for one in coverage_gaps({}, [("webhook", "direct")])] == ["unjudged"]
 
 
-def test_the_readme_lists_every_excuse():
+def test_the_module_that_the_readme_links_to_lists_every_excuse():
     section = (ROOT / "loadtest" / "README.md").read_text().partition("### Excuses")[2].partition("\n#")[0]
-    assert re.findall(r"^\| `(.+?)` \|", section, re.MULTILINE) == list(map(str, Excuse))
+    assert "(chaos/accounts.py)" in section
+    source = (ROOT / "loadtest" / "chaos" / "accounts.py").read_text()
+    assert re.findall(r"^- ``(.+?)`` \(", source, re.MULTILINE) == list(map(str, Excuse))
 
 
 def test_a_subscription_must_be_told_that_it_missed_a_direct_event():
