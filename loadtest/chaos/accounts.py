@@ -186,17 +186,17 @@ class Excuse(enum.Enum):
     )
     OTHER_REDIS = (
         "on the other Redis",
-        "running/failovers.md",
+        "concepts/rare-limits.md",
         "receives direct events only from the server it's connected to",
     )
     REPEATED_BY_SENDER = (
         "repeated by its sender",
-        "running/failovers.md",
+        "concepts/rare-limits.md",
         "retry it with `once=True`, it can arrive twice",
     )
     OLDER_COPY = (
         "back with an older copy",
-        "running/failovers.md",
+        "concepts/rare-limits.md",
         "After Redis data loss, a direct event can arrive late",
     )
     HANDLING_LOST = (
@@ -211,7 +211,7 @@ class Excuse(enum.Enum):
     )
     LOST_IN_THE_SWITCH = (
         "lost in a change of shards",
-        "running/scaling.md",
+        "running/maintenance.md",
         "After a loss during the switch, the moved events are not sent again",
     )
     RELOADED = ("told to load again", "concepts/guarantees.md", "and must reload its state")
