@@ -22,7 +22,7 @@ def test_the_dashboard_needs_a_login(producer):
         producer.dashboard()
     with pytest.raises(ConfigurationError, match="fewer than 8"):
         producer.dashboard(password="short")
-    with pytest.raises(ConfigurationError, match="exclude"):
+    with pytest.raises(ConfigurationError, match="mutually exclusive"):
         producer.dashboard(password=PASSWORD, no_auth=True)
 
 
