@@ -586,7 +586,7 @@ class Result:
             remarks.append(
                 f"The load generator was delayed ({lag:.0f} ms at p95) by a player's blocking call or a CPU shortage,"
                 " which inflates the latencies. A call such as time.sleep() stops all players in its process, so use"
-                " 'await asyncio.sleep()' or asyncio.to_thread(). Otherwise, run the test on an idle machine."
+                " 'await asyncio.sleep()' or a thread. Otherwise, run the test on an idle machine."
             )
         elif lag > _LATE_MS:
             remarks.append(
