@@ -2,6 +2,7 @@
 
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.plan import LoadPlan
+from zzol_relay.loadtest.stages import parse_stages
 from zzol_relay.loadtest.thresholds import parse_threshold
 
 
@@ -17,3 +18,8 @@ def meter_with(latencies, **counts):
         for seconds in samples:
             meter.took[name].add(seconds)
     return meter
+
+
+def staged(text, *thresholds):
+    stages = parse_stages(text.split())
+    return plan_with(*thresholds, stages=stages, rooms=max(each.rooms for each in stages), seconds=stages[-1].end)

@@ -5,8 +5,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from tests.loadtest.measurements import meter_with
-from tests.loadtest.test_stages import staged
+from tests.loadtest.measurements import meter_with, staged
 from zzol_relay.loadtest.game.connection import Connection
 from zzol_relay.loadtest.game.result import GameResult
 from zzol_relay.loadtest.game.room import Room

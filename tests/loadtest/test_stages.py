@@ -6,23 +6,17 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from tests.loadtest.measurements import meter_with, plan_with
+from tests.loadtest.measurements import meter_with, staged
 from tests.support.cli import run_cli
 from zzol_relay.loadtest.game.private.result import PrivateGameResult
 from zzol_relay.loadtest.game.shared import Turn
 from zzol_relay.loadtest.page import render
 from zzol_relay.loadtest.result import Result
-from zzol_relay.loadtest.stages import parse_stages
 from zzol_relay.loadtest.tally import Sent
 from zzol_relay.loadtest.taps.player_group import LoadOver, _TapGroup
 from zzol_relay.loadtest.terminal import print_result
 
 pytestmark = pytest.mark.load
-
-
-def staged(text, *thresholds):
-    stages = parse_stages(text.split())
-    return plan_with(*thresholds, stages=stages, rooms=max(each.rooms for each in stages), seconds=stages[-1].end)
 
 
 def spike(*thresholds, slow_second):
