@@ -10,7 +10,7 @@ from rich.console import Console
 
 from loadtest.bench import BENCHMARKS
 from loadtest.bench.benchmark import Options, Report, overview
-from loadtest.bench.old_names import RENAMED_BENCHMARKS, with_old_keys
+from loadtest.bench.old_names import RENAMED_BENCHMARKS, original_name, with_old_keys
 from loadtest.harness.commands import Database, exit_on_errors
 from loadtest.harness.servers import Services
 
@@ -68,13 +68,18 @@ def bench(
         report = measure(name)
         if not as_json:
             Console().print(*report.as_tables())
-        typer.echo(orjson.dumps(with_old_keys(report.as_json()) | {"bench": requested}).decode())
+        _print_json(report, requested)
         return
     console, reports = Console(stderr=as_json), []
     for number, benchmark in enumerate(BENCHMARKS.values(), 1):
         console.print(f"{number} of {len(BENCHMARKS)}: {benchmark.name}, {benchmark.summary}", highlight=False)
         reports.append(measure(benchmark.name))
         if as_json:
-            typer.echo(orjson.dumps(with_old_keys(reports[-1].as_json())).decode())
+            _print_json(reports[-1], original_name(benchmark.name))
     if not as_json:
         console.print(overview(reports))
+
+
+def _print_json(report: Report, name: str) -> None:
+    values = with_old_keys(report.as_json()) | {"bench": name}
+    typer.echo(orjson.dumps(values).decode())

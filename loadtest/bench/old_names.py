@@ -4,12 +4,18 @@ from __future__ import annotations
 
 from typing import Any
 
-__all__ = ["RENAMED_BENCHMARKS", "with_old_keys"]
+__all__ = ["RENAMED_BENCHMARKS", "original_name", "with_old_keys"]
 
 RENAMED_BENCHMARKS = {"whole_way": "end_to_end"}
 """Maps each old name to the current one."""
 _WITH_FLOOR_KEYS = frozenset({"arena", "cards", "consume", "end_to_end", "taps"})
 """The benchmarks whose keys with ``baseline`` have an older spelling with ``floor``."""
+
+
+def original_name(name: str) -> str:
+    """Return the name by which scripts find a benchmark in the JSON from a run of all benchmarks."""
+    old_names = {current: old for old, current in RENAMED_BENCHMARKS.items()}
+    return old_names.get(name, name)
 
 
 def with_old_keys(report: dict[str, Any]) -> dict[str, Any]:

@@ -60,5 +60,6 @@ def test_keys_without_an_older_spelling_appear_once(bench, name):
     assert set(report["variants"]) == {"baseline", "relay"}
 
 
-def test_a_run_of_all_benchmarks_has_the_old_keys(bench):
-    assert bench() == [report for name in BENCHMARKS for report in bench(name)]
+def test_a_run_of_all_benchmarks_has_the_old_names_and_keys(bench):
+    names = ["whole_way" if name == "end_to_end" else name for name in BENCHMARKS]
+    assert bench() == [report for name in names for report in bench(name)]
