@@ -54,7 +54,9 @@ def first_try(plan: LoadPlan, writer: RoomWriter | None) -> tuple[LoadPlan, list
 
 
 async def _try(plan: LoadPlan, writer: RoomWriter | None) -> None:
-    meter, api, room = Meter(), api_of(plan), plan.total_rooms
+    meter = Meter()
+    api = api_of(plan)
+    room = plan.total_rooms
     players = [Player(plan, room, seat, meter, api) for seat in range(len(plan.targets))]
     try:
         for player in players:
