@@ -10,7 +10,7 @@ from sqlalchemy import event, text
 from sqlalchemy.exc import OperationalError
 
 from tests.support.grants import create_user
-from tests.support.outbox import column, execute, record
+from tests.support.outbox import KEY, column, execute, record
 from tests.support.timing import within
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter, Stream
@@ -63,6 +63,26 @@ def test_an_incident_survives_replays_discards_and_restarts(kind, engine, sqlite
     (cause,) = read_history(database, DAY).causes.values()
     assert (cause.cause, cause.failed, cause.dead) == ("KeyError: operations/test_history.py in pay", 6, 2)
     assert "private" not in str(column(own, "SELECT progress FROM zzol_relay_duty"))
+
+
+@pytest.mark.parametrize("failure", ["Redis refuses it", "its claim expires"])
+def test_an_outbox_event_that_fails_again_after_a_replay_is_not_a_new_dead_letter(
+    failure, engine, producer, make_worker, redis_client, database
+):
+    worker = make_worker(max_attempts=1)
+    (recorded,) = record(producer, engine)
+    for suffix in ("", ":1", ":2"):
+        redis_client.lpush(f"{KEY}:seen:{recorded.event_id}{suffix}", "of the wrong type")
+    for _ in range(3):
+        if failure == "Redis refuses it":
+            worker.run_once()
+        else:
+            worker._process.outbox.claims.claim()
+            execute(engine, "UPDATE zzol_outbox_event SET due_at = UTC_TIMESTAMP(6)")
+            worker.recover()
+        assert producer.dead_letters.replay(DeadLetterFilter())
+    worker._process.history.run_once(force=True)
+    assert totals(database, OUTBOX) == (0, 3, 1)
 
 
 def test_a_fork_leaves_the_parents_counts_to_the_parent(engine, make_relay, database):

@@ -47,7 +47,6 @@ def running_totals(counters: Mapping[str, int], handled: Mapping[str, int]) -> S
     totals[OUTBOX] = Counts(
         done=counters.get("published_after_commit", 0) + counters.get("published_poller", 0),
         failed=counters.get("failed", 0),
-        dead=counters.get("dead_lettered", 0),
     )
     return totals
 
@@ -133,7 +132,6 @@ class HistoryWriter:
                 counts = sources.setdefault(source, Counts())
                 counts.done += max(0, total.done - before.done)
                 counts.failed += total.failed - before.failed
-                counts.dead += total.dead - before.dead
         self._totals = totals
         return sources
 

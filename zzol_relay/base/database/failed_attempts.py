@@ -77,6 +77,8 @@ class FailedAttempt:
     event_type: str
     error: ErrorReport
     retry_in: float | None
+    is_replay: bool = False
+    """Whether the event was a dead letter before. Only the recovery of expired claims sets this."""
 
 
 def record_attempts(connection: Connection, tables: Tables, consumer: str, attempts: Sequence[FailedAttempt]) -> None:

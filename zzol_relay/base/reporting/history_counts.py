@@ -64,7 +64,7 @@ def cause_of(report: ErrorReport) -> str:
 
 
 class FailureTally:
-    """Counts the consumers' failures and successful replays until the history takes them. Thread-safe."""
+    """Counts failures, new dead letters and successful replays until the history takes them. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -74,6 +74,13 @@ class FailureTally:
         counts = Counts(failed=failed, dead=dead, causes={cause: (failed, dead)})
         with self._lock:
             add_counts(self._sources, {consumer: counts})
+
+    def add_outbox_dead_letter(self, *, is_replay: bool) -> None:
+        """Count an event that can't be published, unless it was a dead letter before."""
+        if is_replay:
+            return
+        with self._lock:
+            self._sources.setdefault(OUTBOX, Counts()).dead += 1
 
     def add_replayed(self, consumer: str) -> None:
         with self._lock:

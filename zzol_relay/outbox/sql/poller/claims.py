@@ -251,9 +251,19 @@ class ClaimStore:
                 values = _failure_values(attempts, _POLLER_DIED, None if is_dead else self._front_of_queue())
                 # Repeat the conditions, because the poller may have renewed its claim in the meantime.
                 connection.execute(update_by_key(t).where(these, *which).values(values))
-                events = select(t.c.event_id, t.c.stream_key, t.c.channel, t.c.sequence, t.c.event_type)
+                events = select(t.c.event_id, t.c.stream_key, t.c.channel, t.c.sequence, t.c.event_type, t.c.replays)
                 for event in connection.execute(events.where(these, t.c.retry_count == attempts)):
-                    failed.append(FailedAttempt(*event, ErrorReport(_POLLER_DIED), None if is_dead else 0.0))
+                    attempt = FailedAttempt(
+                        event_id=event.event_id,
+                        stream_key=event.stream_key,
+                        channel=event.channel,
+                        sequence=event.sequence,
+                        event_type=event.event_type,
+                        error=ErrorReport(_POLLER_DIED),
+                        retry_in=None if is_dead else 0.0,
+                        is_replay=event.replays > 0,
+                    )
+                    failed.append(attempt)
             record_attempts(connection, self._db.tables, "", failed)
             return failed
 
