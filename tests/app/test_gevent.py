@@ -197,3 +197,33 @@ def test_the_task_of_a_listener_commits_with_an_async_session(effects, child_env
     child = run_child(script, **child_env)
     assert child.output(60) == ["None"]
     assert "RuntimeError" not in str(child.errors)
+
+
+FORKING = """
+from gevent import monkey
+monkey.patch_all()
+
+import os, threading
+from zzol_relay import Relay
+from zzol_relay.operations import history_writer
+
+history_writer._SAMPLE_SECONDS = 0.01
+relay = Relay(os.environ["DATABASE_URL"], redis_url=os.environ["REDIS_URL"])
+relay.start()
+if os.fork() == 0:
+    relay.start()
+    # By the second sample of the child's own writer, the inherited one has woken up too.
+    samples = threading.Semaphore(0)
+    relay._process.history.run_once = samples.release
+    assert samples.acquire(timeout=60) and samples.acquire(timeout=60)
+    print("ended:", relay._process.supervisor.ended(), flush=True)
+    os._exit(0)
+os.wait()
+relay.stop()
+"""
+
+
+@ON_ONE_DATABASE
+@pytest.mark.usefixtures("relay_tables")
+def test_greenlets_that_survive_a_fork_do_not_fail_the_childs_liveness_check(child_env, run_child):
+    assert run_child(FORKING, **child_env).wait_for_line("ended:", 60).strip() == "ended: []"

@@ -93,10 +93,12 @@ class HistoryWriter:
             self._thread = None
 
     def _run(self, stopping: threading.Event) -> None:
-        # Under gevent, this thread is a greenlet and survives a fork. It would then add the child's counts again.
+        # Under gevent, this thread is a greenlet and survives a fork. It must stay idle in the child: writing would add
+        # the child's counts twice, and ending would fail the child's liveness check.
         pid = os.getpid()
-        while not stopping.wait(_SAMPLE_SECONDS) and os.getpid() == pid:
-            self.run_once()
+        while not stopping.wait(_SAMPLE_SECONDS):
+            if os.getpid() == pid:
+                self.run_once()
         if os.getpid() == pid:
             self.run_once(force=True)
 
