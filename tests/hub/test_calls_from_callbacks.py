@@ -73,6 +73,17 @@ async def test_a_call_from_another_loop_returns_once_it_has_had_its_effect(backe
     assert len(members) == {"subscribe": 2, "refresh": 1, "unblock": 1}.get(call, 0)
 
 
+async def test_a_call_from_another_loop_succeeds_if_the_hubs_loop_closes_meanwhile(backend, monkeypatch):
+    served = await backend.serve()
+    closed = asyncio.new_event_loop()
+    closed.close()
+    await player(served)
+    with monkeypatch.context() as patch:
+        patch.setattr(served.hub._directives, "_running_loop", lambda: closed)
+        await served.hub.disconnect("ann")
+    await until(lambda: not served.hub._directives._clients)
+
+
 async def test_a_task_that_a_connect_does_not_await_waits_for_its_subscription(backend):
     tasks = []
 

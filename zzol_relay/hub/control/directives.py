@@ -288,10 +288,15 @@ class Directives:
             execution = self._wait_for_execution(directive, echo)
             if asyncio.get_running_loop() is loop:
                 await execution
-            else:
-                # Only the hub's own loop may wait for its futures. That loop may be blocked, or stop meanwhile.
-                on_hub = asyncio.wrap_future(asyncio.run_coroutine_threadsafe(execution, loop))
-                await asyncio.wait((on_hub,), timeout=1.1 * _LOCAL_EXECUTION_TIMEOUT_SECONDS)
+                return
+            # Only the hub's own loop may wait for its futures. That loop may be blocked, or stop meanwhile.
+            try:
+                on_hub = asyncio.run_coroutine_threadsafe(execution, loop)
+            except RuntimeError:
+                # The loop has closed, but the other hubs have received the directive.
+                execution.close()
+                return
+            await asyncio.wait((asyncio.wrap_future(on_hub),), timeout=1.1 * _LOCAL_EXECUTION_TIMEOUT_SECONDS)
         finally:
             del self._awaiting_echo[directive.id]
 
