@@ -210,3 +210,19 @@ def test_a_live_event_just_after_a_recovery_replaces_nothing(in_reply):
     findings = Findings()
     Verifier("room:A", log, [], {"moved"}).add_to(findings)
     assert (findings.counts["lost"], findings.counts["replaced"]) == (1, 0)
+
+
+@pytest.mark.parametrize(("resent_at", "inverted"), [(3, 0), (1, 1)])
+def test_a_resent_event_is_judged_by_its_new_offset(resent_at, inverted):
+    """Redis lost a recorded event, and the repair sends it again after a newer direct event."""
+    shared = Shared(50, None)
+    channel = Channel(shared, "ann", "room:A")
+    recorded = {"id": "recorded", "type": "moved", "sequence": "1"}
+    channel.begin_segment(StreamPosition(0, "1"), None, recovered=False, requested_at=0)
+    channel.receive(Mock(offset=1, tags=recorded), None)
+    channel.begin_segment(StreamPosition(0, "2"), None, recovered=False, requested_at=0)
+    channel.receive(Mock(offset=2, tags={"id": "direct", "type": "moved"}), None)
+    channel.receive(Mock(offset=resent_at, tags=recorded), None)
+    findings = Findings()
+    Verifier("room:A", shared.logs["room:A"], None, {"moved"}).add_to(findings)
+    assert findings.counts["inverted"] == inverted

@@ -79,6 +79,8 @@ class Channel:
             segment = self.membership.segments[-1]
             segment.events.append(event)
             segment.recovered += is_recovered
+            if publication.offset and publication.offset != event.offset:
+                segment.other_offsets[event] = publication.offset
         else:
             counts["messages"] += 1
         self.inbox.append((tags.get("type"), data))

@@ -38,6 +38,8 @@ class Segment:
     """When the player received the subscribe reply."""
     recovered: int = 0
     """How many of the first ``events`` came with the subscribe reply."""
+    other_offsets: dict[LoggedEvent, int] = dataclasses.field(default_factory=dict)
+    """The offsets that differ from the event's own, as when an event is resent after Redis has lost it."""
 
 
 @dataclasses.dataclass(slots=True)

@@ -160,13 +160,14 @@ class Verifier:
             )
 
     def _repeated_or_late(self, membership: Membership) -> Iterator[tuple[str, LoggedEvent]]:
-        for events in _between_reloads(membership):
-            times = Counter(events)
+        for segments in _between_reloads(membership):
+            times = Counter(event for segment in segments for event in segment.events)
             for event, count in times.items():
                 yield from [("duplicated", event)] * (count - 1)
             late = _overtaken((event, event.sequence) for event in times if event in self._recorded)
             if not self._log.durable:
-                late += _overtaken((event, event.offset) for event in times)
+                offsets = _first_offsets(segments)
+                late += _overtaken(offsets.items())
             for event in dict.fromkeys(late):
                 yield "inverted", event
 
@@ -301,15 +302,24 @@ def _received(membership: Membership, among: Collection[LoggedEvent]) -> list[Lo
     return list(dict.fromkeys(event for segment in membership.segments for event in segment.events if event in among))
 
 
-def _between_reloads(membership: Membership) -> Iterator[list[LoggedEvent]]:
-    """Split the events at each state reload, after which a player may receive events again."""
-    events: list[LoggedEvent] = []
+def _between_reloads(membership: Membership) -> Iterator[list[Segment]]:
+    """Split the segments at each state reload, after which a player may receive events again."""
+    segments: list[Segment] = []
     for segment in membership.segments:
         if segment.began == "reloaded":
-            yield events
-            events = []
-        events += segment.events
-    yield events
+            yield segments
+            segments = []
+        segments.append(segment)
+    yield segments
+
+
+def _first_offsets(segments: Iterable[Segment]) -> dict[LoggedEvent, int]:
+    """Map each event, in arrival order, to the offset that it had in the first of these segments that contains it."""
+    offsets: dict[LoggedEvent, int] = {}
+    for segment in segments:
+        for event in segment.events:
+            offsets.setdefault(event, segment.other_offsets.get(event, event.offset))
+    return offsets
 
 
 def _overtaken(ranked: Iterable[tuple[LoggedEvent, int | None]]) -> list[LoggedEvent]:
