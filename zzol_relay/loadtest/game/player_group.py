@@ -197,10 +197,12 @@ class _GameGroup(PlayerGroup[Compare]):
             print(text, file=sys.stderr)
 
     def _is_missing_await(self, function: str, filename: str) -> bool:
+        if function.startswith("Player."):
+            return True
         # Canceling a task also discards the coroutines that it was going to await, but outside the user's code.
         if self._script is None or not self._script.is_users(filename):
             return False
-        return function.startswith("Player.") or self._script.defines(function)
+        return self._script.defines(function)
 
     async def _join(self) -> None:
         plan = self._plan
