@@ -34,9 +34,10 @@ async def play(make_relay, database_url, relay_tables, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     engine = create_async_engine(make_url(database_url).set(drivername="mysql+asyncmy"))
 
-    async def run(*statements):
+    async def run(*statements, options=""):
         async with running(make_relay(engine, [Stream(name="room")]), engine) as target:
-            return await loadtest(FILE + "".join(f"    {each}\n" for each in statements), f"--target {target}")
+            file = FILE + "".join(f"    {each}\n" for each in statements)
+            return await loadtest(file, f"--target {target} {options}")
 
     yield run
     await engine.dispose()
@@ -51,8 +52,10 @@ async def play(make_relay, database_url, relay_tables, tmp_path, monkeypatch):
         ("asyncio.get_running_loop().call_soon(check_score)", "the score is wrong"),
         ("threading.Thread(target=check_score).start()", "the score is wrong"),
         ("keep_score()", "'keep_score' was never awaited"),
+        ("return player.publish({'x': 2})", "'Player.publish' was never awaited"),
+        ("asyncio.get_running_loop().call_soon(player.publish, {'x': 2})", "'Player.publish' was never awaited"),
     ],
-    ids=["kept task", "dropped task", "player's method", "callback", "thread", "missing await"],
+    ids=["kept task", "dropped task", "player's method", "callback", "thread", "missing await", "returned", "deferred"],
 )
 async def test_a_mistake_outside_a_turn_fails_the_run(play, statement, said):
     answer = await play(statement)
@@ -69,3 +72,26 @@ async def test_handled_errors_and_refusals_in_tasks_do_not_fail_the_run(play):
     )
     assert (answer.code, answer.json["error_percent"]) == (0, 0), answer.err
     assert any("in the background" in text and "send a position" in text for text in answer.json["errors"])
+
+
+@pytest.mark.parametrize("keeping", ["pass", "tasks.append(task)"])
+async def test_a_turn_that_the_test_cancels_may_not_have_awaited_its_task_yet(play, keeping):
+    answer = await play(
+        "task = asyncio.create_task(keep_score())",
+        keeping,
+        "await asyncio.sleep(0.4)",
+        "await asyncio.gather(task, return_exceptions=True)",
+        options="--rate 3",
+    )
+    assert answer.code == 0, answer.err
+
+
+@pytest.mark.parametrize("is_refused", [True, False])
+async def test_a_timeout_in_a_task_is_an_error_unless_its_turn_was_refused(play, is_refused):
+    answer = await play(
+        "asyncio.create_task(player.wait_for('never sent'))",
+        "await player.publish({'y': 1})" if is_refused else "pass",
+        options="--patience 2 --seconds 4 --rate 1",
+    )
+    assert (answer.json["error_percent"] == 0) == is_refused, answer.err
+    assert any("in the background" in text for text in answer.json["errors"])

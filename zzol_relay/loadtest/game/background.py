@@ -7,21 +7,50 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import gc
 import threading
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from typing import Any
 
 from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.loadtest.game.script import Script
-from zzol_relay.loadtest.game.shared import is_refusal
+from zzol_relay.loadtest.game.shared import UnansweredError, is_refusal
 from zzol_relay.loadtest.meter import Meter
 
 _EXPECTED = (RefusedError, ConnectionError, TimeoutError)
 """The exceptions that would end only a turn if they escaped from ``play``."""
 _OWN_PACKAGES = ("centrifuge", "websockets", "zzol_relay.loadtest", "zzol_relay.base")
 """The code that runs the load test's own tasks, whose failures the report already counts."""
+_TURN_ATTRIBUTE = "_zzol_turn"
+"""The task attribute that holds its ``TurnEnding``. A weak mapping could lose it before asyncio reports the task."""
+
+
+@dataclasses.dataclass(slots=True)
+class TurnEnding:
+    """How a turn ended, which can explain the errors of the tasks that it started."""
+
+    was_refused: bool = False
+    was_canceled: bool = False
+
+
+_current_turn: ContextVar[TurnEnding | None] = ContextVar("zzol_relay_turn", default=None)
+
+
+@contextlib.contextmanager
+def tracking_tasks() -> Iterator[TurnEnding]:
+    """Attribute the tasks that are started in this block to one turn."""
+    ending = TurnEnding()
+    token = _current_turn.set(ending)
+    try:
+        yield ending
+    except asyncio.CancelledError:
+        ending.was_canceled = True
+        raise
+    finally:
+        _current_turn.reset(token)
 
 
 class BackgroundErrors:
@@ -36,6 +65,7 @@ class BackgroundErrors:
 
     def install(self) -> None:
         self._loop.set_exception_handler(self._on_loop_error)
+        self._loop.set_task_factory(_create_task)
         threading.excepthook = self._on_thread_error
 
     def end_load(self) -> None:
@@ -56,24 +86,27 @@ class BackgroundErrors:
         for future in futures:
             # No public API tells whether an exception was retrieved. Without the flag, we see only deleted tasks.
             if getattr(future, "_log_traceback", False):
-                self._report(future.exception())
+                self._report(future.exception(), _turn_of(future))
 
     def _on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        self._report_soon(context.get("exception"))
+        self._report_soon(context.get("exception"), _turn_of(context.get("future")))
 
     def _on_thread_error(self, arguments: threading.ExceptHookArgs) -> None:
         threading.__excepthook__(arguments)
         # Python treats sys.exit() as a normal end of a thread.
         if not isinstance(arguments.exc_value, SystemExit):
-            self._report_soon(arguments.exc_value)
+            self._report_soon(arguments.exc_value, TurnEnding())
 
-    def _report_soon(self, error: BaseException | None) -> None:
+    def _report_soon(self, error: BaseException | None, turn: TurnEnding) -> None:
         """Report from the loop, because the caller may be another thread, or the garbage collector in any code."""
         with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._report, error)
+            self._loop.call_soon_threadsafe(self._report, error, turn)
 
-    def _report(self, error: BaseException | None) -> None:
+    def _report(self, error: BaseException | None, turn: TurnEnding) -> None:
         if error is None or isinstance(error, asyncio.CancelledError):
+            return
+        if turn.was_canceled:
+            # The test cancels the turns that began after the load. Such a turn had no chance to await its tasks.
             return
         if _is_internal(error) and not self._script.has_caused(error):
             return
@@ -85,8 +118,21 @@ class BackgroundErrors:
         elif not self._is_load_over:
             text = f"{self._script.location(error)}, in the background: {str(error) or type(error).__name__}"
             self._meter.record_error(text, is_refusal=is_refusal(error))
+            if turn.was_refused and isinstance(error, UnansweredError):
+                # The event of a refused move never comes.
+                return
             # Player has already counted the errors of inputs.
             self._meter.counts["errors"] += isinstance(error, TimeoutError)
+
+
+def _create_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
+    task = asyncio.Task(work, loop=loop, **options)
+    setattr(task, _TURN_ATTRIBUTE, _current_turn.get())
+    return task
+
+
+def _turn_of(future: object) -> TurnEnding:
+    return getattr(future, _TURN_ATTRIBUTE, None) or TurnEnding()
 
 
 def _is_internal(error: BaseException) -> bool:

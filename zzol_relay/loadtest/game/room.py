@@ -23,6 +23,7 @@ from typing import Any
 from zzol_relay.base.background.user_code import containing_cancellations, raise_if_cancelled, run_owned
 from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.loadtest.errors import JoinError, PlanError, UnreachableError
+from zzol_relay.loadtest.game.background import tracking_tasks
 from zzol_relay.loadtest.game.browser import Browser
 from zzol_relay.loadtest.game.outages import LONG_DISCONNECTION, LONG_DISCONNECTION_SECONDS, SILENCE
 from zzol_relay.loadtest.game.player import Device, Player, timed_step
@@ -158,7 +159,9 @@ class Room:
                     await _drop_out(device, schedule)
                     drop_at = self._next_drop(end)
                     continue
-                outcome = await self._turn(player, device, self._load_began)
+                with tracking_tasks() as ending:
+                    outcome = await self._turn(player, device, self._load_began)
+                ending.was_refused = outcome == "refused"
                 if due < self._planned_until:
                     count_turns(self._meter, outcome)
                 self._advance(schedule)
