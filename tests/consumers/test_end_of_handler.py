@@ -223,6 +223,8 @@ def two_threads(shop, session, number, call):
 def kept_stream(shop, session, number, call):
     with session.execute(MANY_ROWS, execution_options={"stream_results": True}).cursor as cursor:
         next(cursor)
+        cursor.arraysize = 3
+        assert len(cursor.fetchmany()) == 3
     for _ in range(ROWS):
         session.execute(WRITE, row(number))
     shop.stream = session.execute(MANY_ROWS, execution_options={"yield_per": 10})

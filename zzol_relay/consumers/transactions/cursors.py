@@ -27,6 +27,14 @@ class GuardedCursor:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._cursor, name)
 
+    @property
+    def arraysize(self) -> Any:
+        return self._cursor.arraysize
+
+    @arraysize.setter
+    def arraysize(self, rows: int) -> None:
+        self._cursor.arraysize = rows
+
     # Python looks up special methods on the class, without calling __getattr__.
 
     def __enter__(self) -> Self:
