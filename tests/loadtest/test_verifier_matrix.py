@@ -226,3 +226,16 @@ def test_a_resent_event_is_judged_by_its_new_offset(resent_at, inverted):
     findings = Findings()
     Verifier("room:A", shared.logs["room:A"], None, {"moved"}).add_to(findings)
     assert findings.counts["inverted"] == inverted
+
+
+def test_players_in_one_epoch_may_not_get_different_offsets_for_an_event():
+    shared = Shared(50, None)
+    events = [{"id": "recorded", "type": "moved", "sequence": "1"}, {"id": "direct", "type": "moved"}]
+    for player, order in (("ann", events), ("bob", events[::-1])):
+        channel = Channel(shared, player, "room:A")
+        channel.begin_segment(StreamPosition(0, "1"), None, recovered=False, requested_at=0)
+        for offset, tags in enumerate(order, 1):
+            channel.receive(Mock(offset=offset, tags=tags), None)
+    findings = Findings()
+    Verifier("room:A", shared.logs["room:A"], None, {"moved"}).add_to(findings)
+    assert findings.counts["inverted"] == 1

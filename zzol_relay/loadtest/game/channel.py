@@ -37,6 +37,7 @@ class Channel:
         self.refusal: PlayerError | None = None
         self.recovery_task: asyncio.Task[Any] | None = None
         """The SDK task that handled the last subscribe reply, if that reply was a successful recovery."""
+        self._epoch = ""
         self._shared = shared
         self._log = shared.logs[name]
         self._log.memberships.append(self.membership)
@@ -63,6 +64,7 @@ class Channel:
         else:
             self.snapshot = snapshot
             self.membership.surely_inside_at = time.monotonic() + self._shared.patience
+        self._epoch = position.epoch
         self._log.durable = position.epoch.startswith("db-")
         self.membership.segments.append(segment)
         self.membership.state = "inside"
@@ -75,12 +77,14 @@ class Channel:
         if "id" in tags:
             sequence = int(tags["sequence"]) if "sequence" in tags else None
             event = self._log.event(tags["id"], tags.get("type", ""), sequence)
-            event.offset = event.offset or publication.offset
             segment = self.membership.segments[-1]
+            if not event.offset:
+                event.offset = publication.offset
+                event.epoch = self._epoch
+            elif event.epoch != self._epoch:
+                segment.other_offsets.setdefault(event, publication.offset)
             segment.events.append(event)
             segment.recovered += is_recovered
-            if publication.offset and publication.offset != event.offset:
-                segment.other_offsets[event] = publication.offset
         else:
             counts["messages"] += 1
         self.inbox.append((tags.get("type"), data))

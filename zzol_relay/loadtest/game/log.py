@@ -17,6 +17,8 @@ class LoggedEvent:
     sequence: int | None
     offset: int = 0
     known_since: float = dataclasses.field(default_factory=time.monotonic)
+    epoch: str = ""
+    """The epoch to which ``offset`` belongs."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -39,7 +41,7 @@ class Segment:
     recovered: int = 0
     """How many of the first ``events`` came with the subscribe reply."""
     other_offsets: dict[LoggedEvent, int] = dataclasses.field(default_factory=dict)
-    """The offsets that differ from the event's own, as when an event is resent after Redis has lost it."""
+    """The offsets of events that were first seen in another epoch. Redis lost them, and the relay has resent them."""
 
 
 @dataclasses.dataclass(slots=True)
