@@ -75,9 +75,10 @@ async def test_handled_errors_and_refusals_in_tasks_do_not_fail_the_run(play):
 
 
 @pytest.mark.parametrize("keeping", ["pass", "tasks.append(task)"])
-async def test_a_turn_that_the_test_cancels_may_not_have_awaited_its_task_yet(play, keeping):
+@pytest.mark.parametrize("start", ["create_task", "gather"])
+async def test_a_turn_that_the_test_cancels_may_not_have_awaited_its_task_yet(play, start, keeping):
     answer = await play(
-        "task = asyncio.create_task(keep_score())",
+        f"task = asyncio.{start}(keep_score())",
         keeping,
         "await asyncio.sleep(0.4)",
         "await asyncio.gather(task, return_exceptions=True)",
@@ -86,12 +87,16 @@ async def test_a_turn_that_the_test_cancels_may_not_have_awaited_its_task_yet(pl
     assert answer.code == 0, answer.err
 
 
-@pytest.mark.parametrize("is_refused", [True, False])
-async def test_a_timeout_in_a_task_is_an_error_unless_its_turn_was_refused(play, is_refused):
+@pytest.mark.parametrize(
+    ("moves", "is_excused"),
+    [([], False), ([{"y": 1}], True), ([{"y": 1}, {"x": 1}], False)],
+    ids=["accepted", "refused", "refused and retried"],
+)
+async def test_a_timeout_in_a_task_is_an_error_unless_its_turns_last_move_was_refused(play, moves, is_excused):
     answer = await play(
         "asyncio.create_task(player.wait_for('never sent'))",
-        "await player.publish({'y': 1})" if is_refused else "pass",
+        *(f"await asyncio.gather(player.publish({move}), return_exceptions=True)" for move in moves),
         options="--patience 2 --seconds 4 --rate 1",
     )
-    assert (answer.json["error_percent"] == 0) == is_refused, answer.err
+    assert (answer.json["error_percent"] == 0) == is_excused, answer.err
     assert any("in the background" in text for text in answer.json["errors"])

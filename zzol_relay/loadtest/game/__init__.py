@@ -4,7 +4,8 @@
 2. ``script`` loads the test script and formats its errors. ``player`` is the API that the script uses.
 3. Each player has a ``browser`` for HTTP, and a WebSocket ``connection`` with one ``channel`` per subscription.
    ``shared`` holds the state common to all players in a process.
-4. ``room`` calls the script's functions, and ``player_group`` runs many rooms in one process.
+4. ``room`` calls the script's functions, and ``player_group`` runs many rooms in one process. ``background``
+   reports the errors of the script's tasks, and ``turn_tasks`` tells it which turn started each one.
 5. Connections record deliveries in a ``log``, which ``verifier`` compares between players and against the outbox.
 6. ``result`` decides whether the run passed, and explains why.
 7. ``private`` starts the game in a private deployment, so that faults can be injected.

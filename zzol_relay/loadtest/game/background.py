@@ -7,50 +7,22 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import gc
 import threading
 import traceback
-from collections.abc import Callable, Iterator
-from contextvars import ContextVar
+from collections.abc import Callable
 from typing import Any
 
 from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.loadtest.game.script import Script
 from zzol_relay.loadtest.game.shared import UnansweredError, is_refusal
+from zzol_relay.loadtest.game.turn_tasks import TurnEnding, create_task, turn_of
 from zzol_relay.loadtest.meter import Meter
 
 _EXPECTED = (RefusedError, ConnectionError, TimeoutError)
 """The exceptions that would end only a turn if they escaped from ``play``."""
 _OWN_PACKAGES = ("centrifuge", "websockets", "zzol_relay.loadtest", "zzol_relay.base")
 """The code that runs the load test's own tasks, whose failures the report already counts."""
-_TURN_ATTRIBUTE = "_zzol_turn"
-"""The task attribute that holds its ``TurnEnding``. A weak mapping could lose it before asyncio reports the task."""
-
-
-@dataclasses.dataclass(slots=True)
-class TurnEnding:
-    """How a turn ended, which can explain the errors of the tasks that it started."""
-
-    was_refused: bool = False
-    was_canceled: bool = False
-
-
-_current_turn: ContextVar[TurnEnding | None] = ContextVar("zzol_relay_turn", default=None)
-
-
-@contextlib.contextmanager
-def tracking_tasks() -> Iterator[TurnEnding]:
-    """Attribute the tasks that are started in this block to one turn."""
-    ending = TurnEnding()
-    token = _current_turn.set(ending)
-    try:
-        yield ending
-    except asyncio.CancelledError:
-        ending.was_canceled = True
-        raise
-    finally:
-        _current_turn.reset(token)
 
 
 class BackgroundErrors:
@@ -65,7 +37,7 @@ class BackgroundErrors:
 
     def install(self) -> None:
         self._loop.set_exception_handler(self._on_loop_error)
-        self._loop.set_task_factory(_create_task)
+        self._loop.set_task_factory(create_task)
         threading.excepthook = self._on_thread_error
 
     def end_load(self) -> None:
@@ -86,10 +58,10 @@ class BackgroundErrors:
         for future in futures:
             # No public API tells whether an exception was retrieved. Without the flag, we see only deleted tasks.
             if getattr(future, "_log_traceback", False):
-                self._report(future.exception(), _turn_of(future))
+                self._report(future.exception(), turn_of(future))
 
     def _on_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        self._report_soon(context.get("exception"), _turn_of(context.get("future")))
+        self._report_soon(context.get("exception"), turn_of(context.get("future")))
 
     def _on_thread_error(self, arguments: threading.ExceptHookArgs) -> None:
         threading.__excepthook__(arguments)
@@ -106,7 +78,7 @@ class BackgroundErrors:
         if error is None or isinstance(error, asyncio.CancelledError):
             return
         if turn.was_canceled:
-            # The test cancels the turns that began after the load. Such a turn had no chance to await its tasks.
+            # The test canceled the turn when the load ended, so the turn had no chance to await its tasks.
             return
         if _is_internal(error) and not self._script.has_caused(error):
             return
@@ -123,16 +95,6 @@ class BackgroundErrors:
                 return
             # Player has already counted the errors of inputs.
             self._meter.counts["errors"] += isinstance(error, TimeoutError)
-
-
-def _create_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
-    task = asyncio.Task(work, loop=loop, **options)
-    setattr(task, _TURN_ATTRIBUTE, _current_turn.get())
-    return task
-
-
-def _turn_of(future: object) -> TurnEnding:
-    return getattr(future, _TURN_ATTRIBUTE, None) or TurnEnding()
 
 
 def _is_internal(error: BaseException) -> bool:

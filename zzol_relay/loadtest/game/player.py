@@ -17,6 +17,7 @@ from zzol_relay.loadtest.game.browser import Browser, HandshakeHeaders
 from zzol_relay.loadtest.game.connection import Connection
 from zzol_relay.loadtest.game.outages import Outages
 from zzol_relay.loadtest.game.shared import ServerError, Shared, is_error, is_refusal
+from zzol_relay.loadtest.game.turn_tasks import tracking_tasks
 
 STEP = "step "
 """Prefix of the ``Meter`` keys for steps."""
@@ -50,6 +51,8 @@ class Device:
     """Whether this turn's last input got an internal error or no reply, even if the script caught the exception."""
     has_tried_to_move: bool = False
     """Whether the player sent a move (any input except a GET or HEAD request) during this turn."""
+    last_move_was_refused: bool = False
+    """Whether the game refused this turn's last move."""
     last_move_failed: bool = False
     """Like ``last_input_failed``, but unaffected by read-only requests."""
     has_moved: bool = False
@@ -381,7 +384,9 @@ class Player:
         if self._watcher is None:
             return
         try:
-            outcome = self._watcher(data)
+            # The connection's task may have been started by a turn, but the watcher's tasks don't belong to that turn.
+            with tracking_tasks():
+                outcome = self._watcher(data)
             # A lambda that wraps an async function returns a coroutine, whose checks would never run.
             if inspect.iscoroutine(outcome):
                 outcome.close()
@@ -465,4 +470,5 @@ class Player:
         self._device.last_input_failed = broke
         if is_move:
             self._device.last_move_failed = broke
+            self._device.last_move_was_refused = outcome == "refused"
             self._device.has_moved |= outcome == "acknowledged"

@@ -23,7 +23,6 @@ from typing import Any
 from zzol_relay.base.background.user_code import containing_cancellations, raise_if_cancelled, run_owned
 from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.loadtest.errors import JoinError, PlanError, UnreachableError
-from zzol_relay.loadtest.game.background import tracking_tasks
 from zzol_relay.loadtest.game.browser import Browser
 from zzol_relay.loadtest.game.outages import LONG_DISCONNECTION, LONG_DISCONNECTION_SECONDS, SILENCE
 from zzol_relay.loadtest.game.player import Device, Player, timed_step
@@ -38,6 +37,7 @@ from zzol_relay.loadtest.game.shared import (
     is_error,
     is_refusal,
 )
+from zzol_relay.loadtest.game.turn_tasks import tracking_tasks
 from zzol_relay.loadtest.plan import LoadPlan
 from zzol_relay.loadtest.player_group import MAX_WAIT_FACTOR
 from zzol_relay.loadtest.sdk import ERRORS_IF_UNCAUGHT
@@ -161,7 +161,7 @@ class Room:
                     continue
                 with tracking_tasks() as ending:
                     outcome = await self._turn(player, device, self._load_began)
-                ending.was_refused = outcome == "refused"
+                ending.was_refused = device.last_move_was_refused
                 if due < self._planned_until:
                     count_turns(self._meter, outcome)
                 self._advance(schedule)
@@ -188,6 +188,7 @@ class Room:
         device.last_input_failed = False
         device.has_tried_to_move = False
         device.last_move_failed = False
+        device.last_move_was_refused = False
         device.has_moved = False
         device.was_refused = False
         device.counted_errors.clear()
