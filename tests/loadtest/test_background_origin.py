@@ -9,6 +9,7 @@ from websockets.uri import parse_uri
 
 from zzol_relay.loadtest.game.background import BackgroundErrors
 from zzol_relay.loadtest.game.script import Script
+from zzol_relay.loadtest.game.turn_tasks import TurnEnding
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.stages import parse_stages
 
@@ -24,7 +25,7 @@ def is_reported(tmp_path, monkeypatch):
     def report(error):
         on_bug = Mock()
         meter = Meter()
-        BackgroundErrors(Script(path), meter, on_bug)._report(error)
+        BackgroundErrors(Script(path), meter, on_bug)._report(error, TurnEnding())
         return on_bug.called or bool(meter.errors)
 
     return report
