@@ -23,6 +23,14 @@ async def test_an_offer_of_http2_loses_neither_the_body_nor_the_next_request(tal
     assert (await reader.readuntil(b"]")).endswith(b"[2]")
 
 
+async def test_a_request_without_a_host_is_served_as_it_was_sent(talk):
+    reader, writer = await talk()
+    writer.write(b"POST / HTTP/1.1\r\nContent-Length: 3\r\n\r\n[1]")
+    assert (await reader.readuntil(b"]")).endswith(b"[1]")
+    (connection,) = talk.listener.server_state.connections
+    assert connection.scope["headers"] == [(b"content-length", b"3")]
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize(
     "start",

@@ -28,6 +28,7 @@ class FastHttp(HttpToolsProtocol):
     - Offers to upgrade to HTTP/2 are ignored. Java's HttpClient sends one with every call, and the parser would
       otherwise drop the request body.
     - A bare line feed may end a header line, as in handwritten requests, but not a chunk size line.
+    - The Host header is optional, which also helps handwritten requests. uvicorn requires it from 0.59 on.
     - The trailers of a chunked request are dropped. uvicorn would otherwise add them to the headers.
     """
 
@@ -90,10 +91,17 @@ class FastHttp(HttpToolsProtocol):
             self.scope["method"] = self.parser.get_method().decode()
             return
         self._in_head = False
-        if TRANSFER_ENCODING in dict(self.headers):
+        fields = dict(self.headers)
+        if TRANSFER_ENCODING in fields:
             # Put Transfer-Encoding last, because ``possible_trailers`` distrusts every header that follows it.
             self.headers.sort(key=lambda header: header[0] == TRANSFER_ENCODING)
-        super().on_headers_complete()
+        if b"host" in fields:
+            super().on_headers_complete()
+        else:
+            # Only uvicorn's check sees this placeholder, because the application runs later.
+            self.headers.append((b"host", b""))
+            super().on_headers_complete()
+            self.headers.pop()
         # The scope keeps the original header list, so any trailers end up in this throwaway one.
         self.headers = []
 
