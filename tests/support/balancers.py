@@ -42,8 +42,13 @@ class Balancer:
         return self.log_file.read_text()
 
     def listens(self) -> bool:
-        with socket.socket() as client:
-            return client.connect_ex(("127.0.0.1", self.port)) == 0
+        """Whether both ports are open. A load balancer opens them one after the other."""
+        return _is_open(self.port) and _is_open(self.dashboard_port)
+
+
+def _is_open(port: int) -> bool:
+    with socket.socket() as client:
+        return client.connect_ex(("127.0.0.1", port)) == 0
 
 
 @contextmanager
