@@ -120,7 +120,8 @@ class GuardedHttp(FastHttp):
         if may_never_end:
             self.transport.close()
 
-    def data_received(self, data: bytes) -> None:
+    # uvicorn's method also accepts a memoryview, but the event loop always passes bytes.
+    def data_received(self, data: bytes) -> None:  # type: ignore[override]
         begins_with_handshake = self._has_sent_nothing and data.startswith(_HANDSHAKE)
         self._has_sent_nothing = False
         if begins_with_handshake:
