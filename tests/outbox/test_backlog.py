@@ -1,5 +1,7 @@
 """During a drain, a fault costs a few batches, and new events do not wait for the backlog of other channels."""
 
+import threading
+
 import pytest
 
 from loadtest.bench.outbox_rows import Rows, add_rows
@@ -13,6 +15,8 @@ from zzol_relay.core.telemetry import Deferred
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.redis.outcome import Outcome, OutcomeKind
 from zzol_relay.outbox.redis.publisher import OutboxPublisher
+from zzol_relay.outbox.sql.poller.claim_query import ClaimQuery
+from zzol_relay.outbox.sql.poller.claims import ClaimStore
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.extended, pytest.mark.locks_and_plans]
 
@@ -84,6 +88,56 @@ def test_another_shard_passes_a_stalled_one_without_moving_its_backlog(engine, w
     assert worker.run_once() == ROWS + 10
     assert KEY not in {row.stream_key for row in batches[4]}
     assert postponed_batches(facts) <= 2
+
+
+@pytest.mark.parametrize("circuit", ["as it comes", "closed again"])
+def test_a_claim_that_takes_a_stalled_batch_again_sends_no_part_of_it(
+    circuit, engine, worker, refuse, monkeypatch, facts
+):
+    if circuit == "closed again":
+        monkeypatch.setattr(CircuitBreaker, "open", lambda self, reason: None)
+    add_backlog(engine, 10)
+    add_rows(engine, TABLES, Rows(10, Status.PENDING, age=30, shards=2, name="later"))
+    is_about_to_lock = threading.Event()
+    lock = ClaimQuery._lock
+
+    def lock_after_the_batch_in_flight(*args):
+        if len(batches) < 5:
+            is_about_to_lock.set()
+            wait_until(lambda: not column(engine, "SELECT id FROM zzol_outbox_event WHERE status = 'IN_PROGRESS'"))
+            is_about_to_lock.clear()
+        return lock(*args)
+
+    def stall_during_the_next_claim(batch, row):
+        if batch not in (3, 4):
+            return None
+        wait_until(is_about_to_lock.is_set)
+        return OutcomeKind.UNAVAILABLE
+
+    monkeypatch.setattr(ClaimQuery, "_lock", lock_after_the_batch_in_flight)
+    batches = refuse(stall_during_the_next_claim)
+    assert worker.run_once() == ROWS + 10
+    assert [row.id for row in batches[3]] == [row.id for row in batches[2]]
+    assert KEY not in {row.stream_key for row in batches[4]}
+    assert postponed_batches(facts) <= 2
+
+
+@ON_ONE_DATABASE
+def test_a_deferred_batch_that_is_claimed_again_does_not_keep_the_backlog_waiting(engine, worker, refuse, monkeypatch):
+    # The fourth batch comes just before a search for new rows, which finds it again.
+    add_rows(engine, TABLES, Rows(3 * BATCH, Status.PENDING, age=2, channels=1, each=500, shards=1, name="first"))
+    add_rows(engine, TABLES, Rows(BATCH, Status.PENDING, age=1, each=1, shards=1, name="bad"))
+    add_rows(engine, TABLES, Rows(10 * BATCH, Status.PENDING, age=0.5, channels=2, each=500, shards=1))
+    busy = "SELECT id FROM zzol_outbox_event WHERE status = 'IN_PROGRESS' OR due_at > UTC_TIMESTAMP(6)"
+    claim = ClaimStore.claim
+
+    def claim_after_the_batch_in_flight(*args):
+        wait_until(lambda: not column(engine, busy))
+        return claim(*args)
+
+    monkeypatch.setattr(ClaimStore, "claim", claim_after_the_batch_in_flight)
+    batches = refuse(lambda batch, row: "bad" in row.event.channel and OutcomeKind.SHARD_CLOSED)
+    assert worker._process.outbox.poller.run_once(lambda: len(batches) < 30) == 13 * BATCH
 
 
 @ON_ONE_DATABASE
