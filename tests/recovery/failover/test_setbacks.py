@@ -685,7 +685,21 @@ async def test_a_subscription_gets_an_event_that_is_recorded_again_with_its_id(e
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-def test_run_once_does_not_read_its_own_entries_again(engine, relay):
+def test_run_once_does_not_read_its_own_entries_again(engine, relay, redis_client, monkeypatch):
+    publish_due = relay._process.outbox.publish_due
+
+    def publish_and_let_the_clock_advance():
+        # A scan includes the watermark's own millisecond, because more entries may have been added in it.
+        published = publish_due()
+        published_at = redis_milliseconds()
+        wait_until(lambda: redis_milliseconds() > published_at)
+        return published
+
+    def redis_milliseconds():
+        seconds, microseconds = redis_client.time()
+        return seconds * 1000 + microseconds // 1000
+
+    monkeypatch.setattr(relay._process.outbox, "publish_due", publish_and_let_the_clock_advance)
     settle(relay, engine)
     send(relay, engine, "a", "b")
     assert relay.run_once() == 2
