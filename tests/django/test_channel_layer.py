@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import itertools
 import re
 import threading
 import time
@@ -25,6 +26,7 @@ from tests.support.streams import entries
 from tests.support.waiting import wait_until
 from zzol_relay import BrokerError, ConfigurationError, DeadLetterFilter, PayloadTooLargeError, RecordingError
 from zzol_relay.django import block_owners, callers, get_relay, publish, with_hub
+from zzol_relay.django.channels.direct_sends import DirectSender
 from zzol_relay.django.channels.mailboxes import Mailboxes
 from zzol_relay.django.checks import including_server_checks
 
@@ -338,6 +340,23 @@ def test_sends_that_queue_behind_a_silent_redis_give_up_together(
     monkeypatch.setattr("zzol_relay.django.channels.direct_sends.STALL_TIMEOUT_SECONDS", 0.2)
     outbox = {"redis_timeout": 0.2, "autostart": False}
     configure({"default": default_database}, outbox, CHANNEL_LAYERS=layers(stream="room"))
+    send = DirectSender.send
+    publish = DirectSender._publish
+    calls = itertools.count(1)
+    are_all_queued = threading.Event()
+
+    async def count_and_send(*arguments):
+        if next(calls) == 100:
+            asyncio.get_running_loop().call_soon(are_all_queued.set)
+        return await send(*arguments)
+
+    def publish_when_all_are_queued(*arguments):
+        # A send that is queued during the first attempts isn't overdue when they fail, so it gets its own attempt.
+        wait_until(are_all_queued.is_set)
+        return publish(*arguments)
+
+    monkeypatch.setattr(DirectSender, "send", count_and_send)
+    monkeypatch.setattr(DirectSender, "_publish", publish_when_all_are_queued)
 
     async def main():
         sends = (get_channel_layer().group_send("g", {}) for _ in range(100))
