@@ -230,8 +230,8 @@ dist: $(DEV_READY) ## Maintenance: Build the wheel and the source package into d
 	$(PY) -m hatchling build
 
 .PHONY: released
-released: $(DEV_READY) ## Maintenance: Pin the public surface of a release, and test upgrades from it; COMMIT=… (default: HEAD)
-	@$(PY) -m tests.support.releases '$(or $(COMMIT),HEAD)'
+released: $(DEV_READY) ## Maintenance: Pin the public interface in tests/released/surface.txt
+	@$(PY) -m tests.support.releases
 
 .PHONY: clean
 clean: ## Maintenance: Remove .venv, caches and everything built

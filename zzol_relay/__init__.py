@@ -45,7 +45,6 @@ from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.base.telemetry import Observer, TelemetryEvent
-from zzol_relay.compat import old_names, old_places
 from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter
 from zzol_relay.consumers.state_machine import StateMachine
 from zzol_relay.dead_letters.sql.error_groups import ErrorGroup
@@ -122,6 +121,3 @@ __all__ = [
     "migrate",
     "stream_keys",
 ]
-
-old_places.attach()
-old_names.attach()  # compat

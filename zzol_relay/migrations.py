@@ -46,7 +46,7 @@ def migrate(
     earlier query's snapshot would hide another process's migration.
 
     If the legacy ``zzol_outbox_aggregate`` table exists, this converts the old tables and their Redis streams. The
-    conversion requires ``redis_url`` and commits its own changes. See ``zzol_relay/compat/UPGRADING.md``.
+    conversion requires ``redis_url`` and commits its own changes. See ``docs/running/upgrading-early.md``.
     """
     return _upgrade(engine, _choose_settings(settings, options))
 
@@ -128,7 +128,7 @@ def _upgrade(database: Engine | AsyncEngine | Connection | str, settings: Settin
     applied = internal.upgrade(database, settings)
     # Applications migrate on every startup, so check only if something changed. Skip the default Redis URL too:
     # migrations don't need Redis, so the caller may not have configured the real one.
-    if applied and settings.redis_url != Settings().redis_url:  # compat
+    if applied and settings.redis_url != Settings().redis_url:
         from zzol_relay.operations.checks import check_old_shards
 
         with suppress(ConfigurationError):

@@ -15,7 +15,7 @@ from sqlalchemy.types import String
 from zzol_relay import Event, Relay, TelemetryEvent
 from zzol_relay.base.database.dialect import utc_after, utc_now
 from zzol_relay.base.database.tables import UNCLAIMED
-from zzol_relay.core.telemetry import Settled
+from zzol_relay.telemetry import Settled
 
 SHARDS = 4
 COUNT_UP = "INSERT INTO plain_outbox_channel VALUES (%s, 1) ON DUPLICATE KEY UPDATE last_sequence = last_sequence + 1"

@@ -31,7 +31,7 @@ from zzol_relay import Event, InboundEvent, Relay, Settings, Stream, TelemetryEv
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.events.event import entry_fields
 from zzol_relay.base.redis.keys import stream_key
-from zzol_relay.core.telemetry import ConsumerHandled
+from zzol_relay.telemetry import ConsumerHandled
 
 __all__ = ["BENCHMARK"]
 

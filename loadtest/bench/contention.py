@@ -27,8 +27,8 @@ from zzol_relay import Event, Relay, Stream, TelemetryEvent
 from zzol_relay.base.database.connections.errors import error_code
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.redis.keys import stream_keys
-from zzol_relay.core.telemetry import LoopFailed
 from zzol_relay.loadtest.processes import Processes
+from zzol_relay.telemetry import LoopFailed
 
 __all__ = ["BENCHMARK"]
 

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from loadtest.bench.outbox_rows import Rows
 from loadtest.harness.servers import Services
 from zzol_relay import Event, Relay, Settings, Stream, TelemetryEvent
-from zzol_relay.core.telemetry import Claimed, Published
+from zzol_relay.telemetry import Claimed, Published
 
 __all__ = ["VARIANTS", "DisturbedDrains"]
 

@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session
 from loadtest.harness.hub_processes import JSON, Dialect, Received, hub_server
 from loadtest.harness.servers import create_tables
 from zzol_relay import InboundEvent, Relay, Stream, TelemetryEvent
-from zzol_relay.core.telemetry import ConsumerHandled
+from zzol_relay.telemetry import ConsumerHandled
 
 __all__ = [
     "APPLICATIONS",

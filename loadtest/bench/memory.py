@@ -19,8 +19,8 @@ from zzol_relay import Relay, TelemetryEvent
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.redis.keys import stream_keys
-from zzol_relay.core.telemetry import Settled
 from zzol_relay.loadtest.processes import Processes
+from zzol_relay.telemetry import Settled
 
 __all__ = ["BENCHMARK"]
 

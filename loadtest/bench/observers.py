@@ -20,8 +20,8 @@ from loadtest.harness.servers import Services, create_tables
 from zzol_relay import Relay, Stream, TelemetryEvent
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import Tables
-from zzol_relay.core.telemetry import Observer
 from zzol_relay.metrics import Metrics
+from zzol_relay.telemetry import Observer
 
 __all__ = ["BENCHMARK"]
 

@@ -34,7 +34,6 @@ The run has these participants:
 - two hubs: Serve both streams on one port and maintain the same projection.
 - twelve clients: Read both streams and repeatedly go offline for up to 8 s. They use Centrifugo's Python SDK, with a
   race condition fixed in ``chaos/sdk_client.py``.
-- one legacy client: Reads ``room`` over the ``attach`` protocol and repeatedly goes offline.
 - six players: Send messages that the hub broadcasts with ``Forward``, sometimes fast enough to overload it. At the end,
   they ask who is in their room.
 - a simulated operator: Pauses and resumes the consumer and streams, and changes the number of shards. It leaves all

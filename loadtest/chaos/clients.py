@@ -6,8 +6,7 @@ Most clients use Centrifugo's Python SDK, some of them through ``http_bridge``. 
 durable channel. They join at different times and occasionally go offline. Some get server-side subscriptions to the
 channels listed in their tokens.
 
-The process also runs clients that publish (``players``), clients without an SDK (``pages``), and one client that speaks
-the ``attach`` protocol of release 0.1.
+The process also runs clients that publish (``players``) and clients without an SDK (``pages``).
 
 ``calm`` is a marker file that appears when the faults have ended.
 """
@@ -16,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import random
 import sys
@@ -29,8 +27,6 @@ import aiohttp
 import centrifuge
 from sqlalchemy import Engine, text
 from sqlalchemy.exc import OperationalError
-from websockets.asyncio.client import connect
-from websockets.exceptions import WebSocketException
 
 from loadtest.chaos.http_bridge import http_bridge
 from loadtest.chaos.pages import PAGES, Page
@@ -50,7 +46,6 @@ from loadtest.chaos.shared import (
 )
 from loadtest.harness.proxy import HOST
 from zzol_relay.cli.logs import configure
-from zzol_relay.hub.rooms.positions import offset_of
 
 __all__: list[str] = []
 
@@ -181,29 +176,6 @@ async def _run_client(
         await wait(rng.uniform(0.0, 8.0 if rng.random() < 0.3 else 1.0))
 
 
-async def _run_attach_client(log: ActionLog, has_snapshots: bool, rng: random.Random, calm: Path) -> None:
-    """Run the ``attach`` client until canceled. It disconnects at random until the faults have ended."""
-    write = _Listener(log, "attach-client", "room:R0")._write
-    position: dict[str, Any] = {}
-    while True:
-        with contextlib.suppress(OSError, WebSocketException):
-            async with connect(f"ws://{HOST}:{os.environ['CHAOS_PORT']}/attach", proxy=None, close_timeout=1) as socket:
-                resume = "{epoch}:{id}".format(**position) if position else None
-                await socket.send(json.dumps({"op": "attach", "room": "R0", "resume": resume}))
-                attached = json.loads(await socket.recv())
-                if not attached["recovered"]:
-                    write(f"loads {json.loads(await socket.recv())['sequence'] if has_snapshots else '-'}")
-                write(f"{'recovered' if attached['recovered'] else 'subscribed'} {attached['epoch']}")
-                position = attached
-                while calm.exists() or rng.random() > 0.02:
-                    message = json.loads(await socket.recv())
-                    position["id"] = message["id"]
-                    if message["op"] == "event":
-                        write(f"got {message['event_id']} {offset_of(message['id'])}")
-        write("waits")
-        await asyncio.sleep(rng.uniform(0.0, _MAX_DELAY))
-
-
 async def _run_page(
     number: int, page: Page, http: aiohttp.ClientSession, engine: Engine, rng: random.Random, calm: Path
 ) -> None:
@@ -231,7 +203,7 @@ async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
         urls = [f"ws://{HOST}:{os.environ['CHAOS_PORT']}"] * _ON_WEBSOCKETS
         urls += [f"{bridge}/{transport}" for transport in _OVER_HTTP]
         print("ready", flush=True)
-        endless = [asyncio.create_task(_run_attach_client(log, "snapshots" in activities, random.Random(seed), calm))]
+        endless = []
         for number in range(PAGES):
             rng = random.Random(f"{seed} page {number}")
             endless.append(asyncio.create_task(_run_page(number, Page(number, log, actions), http, engine, rng, calm)))

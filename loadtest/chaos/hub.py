@@ -12,13 +12,11 @@ import os
 import socket
 import sys
 import time
-import warnings
 from pathlib import Path
-from typing import Any, cast
 
 from sqlalchemy import text
 from sqlalchemy.orm import Session
-from websockets.asyncio.server import ServerConnection, serve
+from websockets.asyncio.server import serve
 
 from loadtest.chaos.projection import project, report_states, write_states
 from loadtest.chaos.shared import TAPS, TOKENS, stop_event, streams
@@ -43,20 +41,14 @@ def _allow(member: Member) -> bool:
     return True
 
 
-async def _play(session: Any) -> None:
-    async for _ in session:
-        pass
-
-
 async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
     configure("info", json=False)
-    warnings.filterwarnings("ignore", "hub.websocket_handler", DeprecationWarning)
     stop = stop_event()
     declared = (*streams(activities), Stream(name=TAPS, shards=4, retention=3600.0))
     relay = Relay(Settings.load().database_url, declared, worker=False, name=name, http_transports=True)
 
-    async def snapshot(member: Member | str) -> Snapshot:
-        channel = f"room:{member}" if isinstance(member, str) else member.channel
+    async def snapshot(member: Member) -> Snapshot:
+        channel = member.channel
 
         def read(session: Session) -> dict[str, int]:
             return {"sequence": int(session.execute(_LAST, {"channel": channel}).scalar_one())}
@@ -69,11 +61,6 @@ async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
         snapshot=snapshot if "snapshots" in activities else None,
         publish=Forward("tap", allow=_allow), presence=True, limits=_LIMITS, default_stream="room",
     )  # fmt: skip
-    of_old_clients = cast("Any", hub).websocket_handler(_play)
-
-    async def route(websocket: ServerConnection) -> None:
-        is_old = websocket.request is not None and websocket.request.path == "/attach"
-        await (of_old_clients if is_old else hub.websocket_handler)(websocket)
 
     port = int(os.environ["CHAOS_PORT"])
     http_port = int(os.environ["CHAOS_HTTP_PORT"])
@@ -81,7 +68,7 @@ async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
         relay,
         projection,
         hub,
-        serve(route, HOST, port, reuse_port=True, **hub.websocket_options),
+        serve(hub.websocket_handler, HOST, port, reuse_port=True, **hub.websocket_options),
         listening(hub, socket.create_server((HOST, http_port), reuse_port=True)),
     ):
         write_states(projection, Path(directory), name)

@@ -28,10 +28,10 @@ from game_server.runtime import event_loop_factory
 from loadtest.harness.listener import listening
 from loadtest.harness.measuring import percentile
 from zzol_relay import Relay, Stream, TelemetryEvent
-from zzol_relay.core.telemetry import HubClosed
 from zzol_relay.hub import Grant, Limits, Member, Rules
 from zzol_relay.hub.rooms import room as hub_room
 from zzol_relay.loadtest.processes import Processes
+from zzol_relay.telemetry import HubClosed
 
 __all__ = [
     "EVENTS",

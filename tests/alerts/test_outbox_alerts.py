@@ -13,15 +13,15 @@ from tests.support.streams import entries, statuses
 from tests.support.undone import add_undone
 from tests.support.waiting import until, wait_until
 from zzol_relay import Stream
-from zzol_relay.core.telemetry import Claimed, DeadLettered, LoopFailed, Recovered, ShardUnusable
 from zzol_relay.recovery.losses.sql.verification import VerificationStore
+from zzol_relay.telemetry import Claimed, DeadLettered, LoopFailed, Recovered, ShardUnusable
 
 pytestmark = [pytest.mark.docs, pytest.mark.release]
 
 CRASHING_WORKER = """
     import os
     from zzol_relay import Relay
-    from zzol_relay.core.telemetry import Claimed
+    from zzol_relay.telemetry import Claimed
 
     def crash(event):
         if isinstance(event, Claimed):

@@ -12,7 +12,7 @@ from tests.support.streams import statuses
 from tests.support.waiting import until, wait_until
 from zzol_relay import Stream
 from zzol_relay.base.redis.keys import stream_key
-from zzol_relay.core.telemetry import (
+from zzol_relay.telemetry import (
     ConsumerBehind,
     ConsumerDeadLettered,
     ConsumerFailed,

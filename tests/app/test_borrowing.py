@@ -21,7 +21,7 @@ from tests.support.waiting import MAX_WAIT, until, wait_until
 from zzol_relay import Stream
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.database.sqlalchemy_versions import await_
-from zzol_relay.core.telemetry import ConsumerHandled
+from zzol_relay.telemetry import ConsumerHandled
 
 
 class Counting(ThreadPoolExecutor):

@@ -17,7 +17,7 @@ from tests.support.streams import check_order, entries, entries_in_order, outbox
 from tests.support.waiting import MAX_WAIT
 from zzol_relay import Event, RecordingError, Relay, Stream
 from zzol_relay.base.database.tables import Tables
-from zzol_relay.core.telemetry import Published
+from zzol_relay.telemetry import Published
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

@@ -30,7 +30,7 @@ from zzol_relay import (
     SchemaError,
     Settings,
 )
-from zzol_relay.core.telemetry import DataLossDetected, DeadLettered, LoopFailed, Published, PublishFailed, Settled
+from zzol_relay.telemetry import DataLossDetected, DeadLettered, LoopFailed, Published, PublishFailed, Settled
 
 PAYLOAD = "card-4111-1111"
 DATABASE_PASSWORD = "db/p@ss#Word%1"

@@ -24,7 +24,7 @@ from zzol_relay import BrokerUnavailableError, Settings
 from zzol_relay.base.database import migrate
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import is_lock_timeout, is_outage
-from zzol_relay.core.telemetry import LoopFailed
+from zzol_relay.telemetry import LoopFailed
 
 
 @pytest.fixture

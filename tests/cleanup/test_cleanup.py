@@ -17,7 +17,7 @@ from zzol_relay.base.database.audit import AuditStore
 from zzol_relay.base.database.leases import LeaseStore
 from zzol_relay.base.database.tables import UNCLAIMED
 from zzol_relay.base.deployment.sql.instances import InstanceStore
-from zzol_relay.core.telemetry import CleanedUp, DeadlockRetried, Recovered
+from zzol_relay.telemetry import CleanedUp, DeadlockRetried, Recovered
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.newest, pytest.mark.locks_and_plans]
 

@@ -15,7 +15,7 @@ from tests.support.rows import add_published
 from tests.support.waiting import wait_until
 from zzol_relay import Stream
 from zzol_relay.consumers.sql.groups import GroupStore
-from zzol_relay.core.telemetry import CleanedUp
+from zzol_relay.telemetry import CleanedUp
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 

@@ -10,7 +10,7 @@ import pytest
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute, when
 from tests.support.rows import add_published
-from zzol_relay.core.telemetry import CleanedUp
+from zzol_relay.telemetry import CleanedUp
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 

@@ -9,7 +9,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import execute
 from zzol_relay import Relay, Settings
 from zzol_relay.cleanup import job as cleanup_job
-from zzol_relay.core.telemetry import CleanedUp
+from zzol_relay.telemetry import CleanedUp
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 

@@ -10,7 +10,7 @@ from tests.cleanup.old_rows import OF_CONSUMERS, OLD, OTHERS, add, rows_for
 from tests.support.databases import ON_MARIADB_11_TOO, TABLES
 from tests.support.rows import add_published, rows_read
 from tests.support.timeouts import SHORT
-from zzol_relay.core.telemetry import DeadlockRetried
+from zzol_relay.telemetry import DeadlockRetried
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_MARIADB_11_TOO, pytest.mark.locks_and_plans]
 

@@ -10,7 +10,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import wait_until
 from zzol_relay.consumers import acknowledgements
 from zzol_relay.consumers.redis.group import Received
-from zzol_relay.core.telemetry import ConsumerHandled, EntriesTakenOver
+from zzol_relay.telemetry import ConsumerHandled, EntriesTakenOver
 from zzol_relay.testing import run_consumers
 
 

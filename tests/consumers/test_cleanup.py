@@ -23,11 +23,11 @@ from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import Event, InboundEvent, Relay, Republished, Stream
 from zzol_relay.app.internals import process_of
 from zzol_relay.consumers.redis.group import Group, Trimmed
-from zzol_relay.core.telemetry import CleanedUp, ConsumerBehind, ConsumerHandled, LoopSucceeded
 from zzol_relay.embedded import RedisServer
 from zzol_relay.outbox.redis.publisher import OutboxPublisher
 from zzol_relay.recovery.losses.redis.verification import Verifier
 from zzol_relay.recovery.losses.shard_state import EntryState, Witness
+from zzol_relay.telemetry import CleanedUp, ConsumerBehind, ConsumerHandled, LoopSucceeded
 
 ORDERS = Stream(name="orders", groups=True, retention=60)
 SHARD = f"{KEY}:shard"

@@ -28,7 +28,7 @@ from tests.support.timing import within
 from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import InboundEvent, Stream
 from zzol_relay.base.redis.keys import stream_keys
-from zzol_relay.core.telemetry import ConsumerBehind, ConsumerFailed, ConsumerHandled, GroupRestored
+from zzol_relay.telemetry import ConsumerBehind, ConsumerFailed, ConsumerHandled, GroupRestored
 
 pytestmark = [
     pytest.mark.usefixtures("relay_tables"),

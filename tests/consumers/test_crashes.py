@@ -14,7 +14,7 @@ from tests.support.consumers import KEY, add_numbers, group_is_done, pending
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.restorable_redis import restorable_redis
 from tests.support.waiting import wait_until
-from zzol_relay.core.telemetry import ConsumerFailed
+from zzol_relay.telemetry import ConsumerFailed
 
 CHILD = Path(__file__).with_name("consumer_child.py")
 

@@ -15,7 +15,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, DeadLetterFilter, InboundEvent, RejectedError, StateMachine, Stream
-from zzol_relay.core.telemetry import ConsumerFailed, ConsumerHandled
+from zzol_relay.telemetry import ConsumerFailed, ConsumerHandled
 
 PAYMENT = StateMachine(
     "payment",

@@ -14,7 +14,7 @@ from tests.support.waiting import wait_until
 from zzol_relay import RetryLater
 from zzol_relay.consumers.runner import ConsumerRunner
 from zzol_relay.consumers.transactions.transaction import Transaction
-from zzol_relay.core.telemetry import ConsumerFailed, ConsumerHandled
+from zzol_relay.telemetry import ConsumerFailed, ConsumerHandled
 from zzol_relay.testing import run_consumers
 
 pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("effects")]

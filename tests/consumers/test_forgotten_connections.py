@@ -11,7 +11,7 @@ from tests.support.consumers import Effects, add_numbers, write
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.network import network  # noqa: F401 - a fixture
 from tests.support.waiting import until, wait_until
-from zzol_relay.core.telemetry import ConsumerFailed, ConsumerHandled
+from zzol_relay.telemetry import ConsumerFailed, ConsumerHandled
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.extended, ON_ONE_DATABASE]
 

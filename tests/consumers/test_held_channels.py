@@ -9,8 +9,8 @@ from tests.support.consumers import Effects, add_numbers, group_is_done, hold, i
 from tests.support.databases import ON_MARIADB_11_TOO, ON_MYSQLDB_TOO, ON_ONE_DATABASE, TABLES, create_user
 from tests.support.outbox import column
 from tests.support.waiting import wait_until
-from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled
 from zzol_relay.embedded import DatabaseServer
+from zzol_relay.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

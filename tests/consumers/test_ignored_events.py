@@ -5,7 +5,7 @@ import pytest
 from tests.support.consumers import add_numbers, group_is_done, inbox
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import wait_until
-from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerHandled
+from zzol_relay.telemetry import ConsumerDeadLettered, ConsumerHandled
 
 pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("effects")]
 

@@ -27,8 +27,8 @@ from tests.support.waiting import until, wait_until
 from zzol_relay import Stream
 from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.consumers.redis.group import Group
-from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled
 from zzol_relay.server.trimming import trimming
+from zzol_relay.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled
 
 pytestmark = [pytest.mark.usefixtures("relay_tables", "quick"), ON_ONE_DATABASE]
 

@@ -11,7 +11,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.redis_kinds import ON_VALKEY_TOO
 from tests.support.telemetry_recorder import failure_of
 from tests.support.waiting import wait_until
-from zzol_relay.core.telemetry import ConsumerFailed
+from zzol_relay.telemetry import ConsumerFailed
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 

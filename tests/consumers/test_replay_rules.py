@@ -15,7 +15,7 @@ from tests.support.rows import COUNTERS
 from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import DeadLetterFilter, PausedError, RetryLater
 from zzol_relay.consumers.sql.dead_letter_queue import DeadLetterQueue
-from zzol_relay.core.telemetry import ConsumerDeadLettered
+from zzol_relay.telemetry import ConsumerDeadLettered
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.locks_and_plans]
 

@@ -13,7 +13,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import InboundEvent, Relay, StateMachine
-from zzol_relay.core.telemetry import ConsumerHandled
+from zzol_relay.telemetry import ConsumerHandled
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.locks_and_plans]
 

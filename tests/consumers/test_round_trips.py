@@ -12,7 +12,7 @@ from tests.support.consumers import ORDERS, add_numbers, group_is_done, order, r
 from tests.support.databases import ON_MARIADB_11_TOO, ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.outbox import column
 from tests.support.waiting import until, wait_until
-from zzol_relay.core.telemetry import ConsumerHandled
+from zzol_relay.telemetry import ConsumerHandled
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

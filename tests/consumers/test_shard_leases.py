@@ -19,8 +19,8 @@ from zzol_relay.consumers.redis.group import Group, Received
 from zzol_relay.consumers.scheduling.batching import BatchSize, Linger
 from zzol_relay.consumers.scheduling.lanes import Lanes
 from zzol_relay.consumers.shard_reader import ConsumerShard, ShardReader
-from zzol_relay.core.telemetry import ConsumerBehind
 from zzol_relay.embedded import RedisServer
+from zzol_relay.telemetry import ConsumerBehind
 
 LEASE_KEY = f"{KEY}:group:billing:turn"
 MEMBERS = f"{KEY}:group:billing:members"

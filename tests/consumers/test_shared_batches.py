@@ -33,7 +33,7 @@ from zzol_relay.consumers.scheduling.batching import BatchSize, Linger, TakenBat
 from zzol_relay.consumers.scheduling.lanes import Lanes
 from zzol_relay.consumers.sql.inbox import Inbox, InboxState
 from zzol_relay.consumers.transactions.transaction import Transaction
-from zzol_relay.core.telemetry import ConsumerFailed
+from zzol_relay.telemetry import ConsumerFailed
 
 
 def grown(size=None):

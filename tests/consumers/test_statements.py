@@ -18,7 +18,7 @@ from zzol_relay import InboundEvent, RejectedError
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.consumers.sql import driver
 from zzol_relay.consumers.sql.inbox import Inbox, InboxState
-from zzol_relay.core.telemetry import ConsumerFailed
+from zzol_relay.telemetry import ConsumerFailed
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

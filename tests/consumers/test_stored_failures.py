@@ -9,7 +9,7 @@ from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.outbox import column
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter, RejectedError, RetryLater
-from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed
+from zzol_relay.telemetry import ConsumerDeadLettered, ConsumerFailed
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

@@ -16,7 +16,7 @@ from tests.support.outbox import column, execute
 from tests.support.telemetry_recorder import failure_of
 from tests.support.waiting import until, wait_until
 from zzol_relay import RejectedError
-from zzol_relay.core.telemetry import ConsumerFailed, ConsumerHandled
+from zzol_relay.telemetry import ConsumerFailed, ConsumerHandled
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_MARIADB_11_TOO]
 

@@ -15,7 +15,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column
 from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import DeadLetterFilter, RetryLater
-from zzol_relay.core.telemetry import ConsumerDeadLettered, EntriesTakenOver
+from zzol_relay.telemetry import ConsumerDeadLettered, EntriesTakenOver
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 

@@ -20,7 +20,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.waiting import until, wait_until
 from zzol_relay import BrokerUnavailableError, ConfigurationError, DeadLetterFilter, RejectedError, RetryLater
-from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled, EntriesTakenOver
+from zzol_relay.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled, EntriesTakenOver
 from zzol_relay.testing import run_consumers
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]

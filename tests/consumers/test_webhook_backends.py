@@ -18,9 +18,9 @@ from tests.support.requirements import require_module, skip_or_fail
 from tests.support.waiting import wait_until
 from zzol_relay import Event
 from zzol_relay.base.events.client_info import ClientInfo
-from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed
 from zzol_relay.embedded import free_port
 from zzol_relay.embedded.process import ChildProcess, find_program
+from zzol_relay.telemetry import ConsumerDeadLettered, ConsumerFailed
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 

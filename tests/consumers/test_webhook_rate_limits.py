@@ -12,7 +12,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter
 from zzol_relay.consumers.webhooks.rate_limits import Limited, RateLimits
-from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed, LoopFailed
+from zzol_relay.telemetry import ConsumerDeadLettered, ConsumerFailed, LoopFailed
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 

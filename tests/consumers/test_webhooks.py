@@ -16,7 +16,7 @@ from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, DeadLetterFilter, Event, Stream
 from zzol_relay.base.events.client_info import ClientInfo
 from zzol_relay.consumers.webhooks.requests import retry_after
-from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerFailed, LoopFailed
+from zzol_relay.telemetry import ConsumerDeadLettered, ConsumerFailed, LoopFailed
 
 
 @pytest.fixture

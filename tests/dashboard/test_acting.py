@@ -19,7 +19,7 @@ from tests.support.outbox import execute, make_dead, record
 from tests.support.streams import statuses
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter
-from zzol_relay.core.telemetry import ConsumerDeadLettered, DataLossDetected
+from zzol_relay.telemetry import ConsumerDeadLettered, DataLossDetected
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 

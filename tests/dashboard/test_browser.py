@@ -23,8 +23,8 @@ from tests.support.waiting import wait_until
 from zzol_relay import Event, InboundEvent, Relay, Stream
 from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.cli.dashboard import under_prefix
-from zzol_relay.core.telemetry import DeadLettered
 from zzol_relay.dashboard import Viewer
+from zzol_relay.telemetry import DeadLettered
 
 pytestmark = [pytest.mark.browsers, pytest.mark.usefixtures("relay_tables"), pytest.mark.timeout(240)]
 

@@ -15,8 +15,8 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterError, DeadLetterFilter, InboundEvent, Relay
-from zzol_relay.core.telemetry import ConsumerDeadLettered
 from zzol_relay.metrics import Metrics
+from zzol_relay.telemetry import ConsumerDeadLettered
 
 pytestmark = pytest.mark.locks_and_plans
 

@@ -12,8 +12,8 @@ from tests.support.sentinel import relaxed_sentinel
 from tests.support.streams import entries
 from tests.support.waiting import MAX_WAIT, until, wait_until
 from zzol_relay import BrokerUnavailableError, ConfigurationError
-from zzol_relay.core.telemetry import DirectCircuitChanged, DirectPublished
 from zzol_relay.embedded import RedisServer
+from zzol_relay.telemetry import DirectCircuitChanged, DirectPublished
 
 
 def numbers(redis_client):

@@ -27,9 +27,9 @@ from zzol_relay import (
 )
 from zzol_relay.base.redis.connections.sync_client import MAX_CONNECTIONS, exchange
 from zzol_relay.base.redis.keys import stream_keys
-from zzol_relay.core.telemetry import DirectCircuitChanged, DirectFailed, DirectPublished
 from zzol_relay.direct.redis import publisher as direct_publisher
 from zzol_relay.embedded import RedisServer, free_port
+from zzol_relay.telemetry import DirectCircuitChanged, DirectFailed, DirectPublished
 
 
 def numbers(client: Any) -> list[int]:

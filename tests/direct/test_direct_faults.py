@@ -13,8 +13,8 @@ from tests.support.timeouts import SHORT
 from tests.support.timing import within
 from tests.support.waiting import MAX_WAIT
 from zzol_relay import BrokerError, BrokerUnavailableError, PublishUncertainError, Stream
-from zzol_relay.core.telemetry import DirectCircuitChanged, DirectFailed
 from zzol_relay.embedded import free_port
+from zzol_relay.telemetry import DirectCircuitChanged, DirectFailed
 
 
 def cancel_sending() -> None:

@@ -16,8 +16,8 @@ from tests.support.timing import within
 from tests.support.waiting import MAX_WAIT, until, wait_until
 from zzol_relay import BrokerUnavailableError, GuardBusyError, InvalidEventError
 from zzol_relay.base.redis.connections.async_client import AsyncClient
-from zzol_relay.core.telemetry import GuardFinished
 from zzol_relay.direct.redis.guard import Guards
+from zzol_relay.telemetry import GuardFinished
 
 ID = uuid.UUID(int=1)
 KEYS = f"zzol:{{guard:email:{ID}}}"

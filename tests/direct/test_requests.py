@@ -27,8 +27,8 @@ from zzol_relay import (
     TooManyRequestsError,
     UnknownStreamError,
 )
-from zzol_relay.core.telemetry import DataLossDetected, DirectFailed, LateAnswer, RequestAnswered, RequestFailed
 from zzol_relay.embedded import RedisServer
+from zzol_relay.telemetry import DataLossDetected, DirectFailed, LateAnswer, RequestAnswered, RequestFailed
 
 STREAMS = [Stream(name="room", shards=2), Stream(name="answers")]
 

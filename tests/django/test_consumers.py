@@ -23,8 +23,8 @@ from tests.support.outbox import column, execute
 from tests.support.streams import entries
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, DeadLetterFilter, RejectedError, UnknownStreamError
-from zzol_relay.core.telemetry import ConsumerFailed, ConsumerHandled
 from zzol_relay.django import consumer, get_relay, record
+from zzol_relay.telemetry import ConsumerFailed, ConsumerHandled
 
 ALL = [str(number) for number in range(1, 6)]
 

@@ -24,7 +24,7 @@ PAGES = (
     "operations.md",
     "reference/cli.md",
     "reference/special-setups.md",
-    "../zzol_relay/compat/UPGRADING.md",
+    "running/upgrading-early.md",
 )
 UNITS = sorted((DOCS / "deploy").glob("*.service"))
 
@@ -51,7 +51,6 @@ def test_every_command_exists(words):
 def test_every_variable_exists():
     texts = [path.read_text() for path in (*(DOCS / name for name in PAGES), *(DOCS / "deploy").glob("*"))]
     known = {field.upper() for field in (*Settings.__struct_fields__, *_SERVER_VARIABLES)}
-    known |= {"OLD_METRICS", "OLD_ROOMS"}  # zzol_relay.compat reads these
     for name in {name for text in texts for name in re.findall(r"\bZZOL_([A-Z_]+)", text)}:
         assert name.removesuffix("_FILE") in known, name
 

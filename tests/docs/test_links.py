@@ -16,9 +16,7 @@ pytestmark = pytest.mark.docs
 
 FOLDERS = ("docs", "game_server", "loadtest", "migrations", "zzol_relay")
 LINK = re.compile(r"]\((?![a-z]+:)(?P<path>[^)#\s]*)(?:#(?P<heading>[^)\s]+))?\)")
-ADDRESS = re.compile(
-    r"\b(?P<path>(?:docs|game_server|loadtest|zzol_relay/compat)/[\w/-]+\.md)(?:#(?P<heading>[\w-]+))?"
-)
+ADDRESS = re.compile(r"\b(?P<path>(?:docs|game_server|loadtest)/[\w/-]+\.md)(?:#(?P<heading>[\w-]+))?")
 
 
 def files(*suffixes: str) -> list[Path]:

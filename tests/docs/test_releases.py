@@ -5,16 +5,15 @@ import re
 import pytest
 
 from tests.support.processes import ROOT
-from tests.support.releases import LISTS
+from tests.support.releases import COMMITS, LISTS
 from zzol_relay import __version__
 from zzol_relay.base.database.migrate import head_revision
 
 pytestmark = pytest.mark.docs
 
 DOCS = ROOT / "docs"
-UPGRADE_PAGES = (DOCS / "running/upgrading.md", ROOT / "zzol_relay/compat/UPGRADING.md")
+UPGRADE_PAGES = (DOCS / "running/upgrading.md", ROOT / "docs/running/upgrading-early.md")
 UPGRADING = "".join(page.read_text(encoding="utf-8") for page in UPGRADE_PAGES)
-COMMITS = sorted(path.stem for path in LISTS.rglob("*.txt"))
 
 
 def test_the_table_of_releases_begins_with_this_one_and_has_all_that_are_pinned():

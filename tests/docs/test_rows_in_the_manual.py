@@ -1,4 +1,4 @@
-"""The lines for rows in zzol_relay/compat/UPGRADING.md and docs/guides/typed-events.md."""
+"""The lines for rows in docs/running/upgrading-early.md and docs/guides/typed-events.md."""
 
 import re
 from datetime import datetime, timedelta
@@ -34,7 +34,7 @@ def run_line(page, start, **names):
 def test_a_dict_of_columns_keeps_their_bytes(declared, converted):
     send = sender(create_model("Sale", price=declared))
     assert send(SaleRow()) == f'{{"price":{converted}}}'
-    assert send(run_line("../zzol_relay/compat/UPGRADING.md", "row.model_dump(", row=SaleRow())) == '{"price":2000}'
+    assert send(run_line("running/upgrading-early.md", "row.model_dump(", row=SaleRow())) == '{"price":2000}'
 
 
 def test_the_model_raises_where_a_row_is_sent_unmasked():

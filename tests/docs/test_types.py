@@ -87,7 +87,7 @@ def write_examples(folder):
     examples = {"durations": KNOWN_TO_SNIPPETS + DURATIONS}
     manual = [path for path in (ROOT / "docs").rglob("*.md") if {"api", "node_modules"}.isdisjoint(path.parts)]
     assert ROOT / "docs/guides/consumers.md" in manual
-    for path in [ROOT / "README.md", ROOT / "zzol_relay/compat/UPGRADING.md", *manual]:
+    for path in [ROOT / "README.md", *manual]:
         if path.name.startswith(("django", "game")) or path.parent.name in ("cards", "arena"):
             continue
         page = Page(str(path))

@@ -14,8 +14,8 @@ from tests.support.site import Site
 from tests.support.waiting import until
 from tests.support.wire import Wire
 from zzol_relay import ConfigurationError, Event, Stream
-from zzol_relay.core.telemetry import BackendCalled, BackendFailed, HubDelivered
 from zzol_relay.hub import Backend, Forward, Rules
+from zzol_relay.telemetry import BackendCalled, BackendFailed, HubDelivered
 
 SECRET = "the-secret-of-the-tests"
 ALL = ("connect", "subscribe", "publish", "rpc")

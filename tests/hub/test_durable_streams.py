@@ -9,7 +9,7 @@ from zzol_relay import Settings
 from zzol_relay.base.deployment.sql.durable_streams import DurableStore
 from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.cleanup.sql.store import CleanupStore
-from zzol_relay.core.telemetry import CleanedUp
+from zzol_relay.telemetry import CleanedUp
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

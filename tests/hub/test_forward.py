@@ -24,8 +24,8 @@ from zzol_relay.base.background.loop_timer import LoopTimer
 from zzol_relay.base.background.tasks import end_tasks
 from zzol_relay.base.deployment.pauses import Pause
 from zzol_relay.base.events.inbound_event import decode_event
-from zzol_relay.core.telemetry import DirectCircuitChanged, DirectFailed, DirectPublished
 from zzol_relay.hub import Forward, RefusedError
+from zzol_relay.telemetry import DirectCircuitChanged, DirectFailed, DirectPublished
 
 
 @pytest.mark.parametrize("how", ["forward", "callback"])

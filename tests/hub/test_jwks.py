@@ -11,9 +11,9 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from tests.support.site import Site
 from tests.support.waiting import until
-from zzol_relay.core.telemetry import LoopFailed
 from zzol_relay.hub import TokenError, Tokens
 from zzol_relay.hub.auth import jwks
+from zzol_relay.telemetry import LoopFailed
 
 pytestmark = pytest.mark.newest
 

@@ -13,11 +13,11 @@ from tests.support.site import Site
 from tests.support.waiting import until
 from tests.support.wire import Wire
 from zzol_relay import ConfigurationError, Entry
-from zzol_relay.core.telemetry import HubRenderFailed
 from zzol_relay.hub import Backend, Forward, RefusedError, Rules, Snapshot, per_user
 from zzol_relay.hub.rooms.publication import Renderer
 from zzol_relay.hub.rules import Rulebook
 from zzol_relay.hub.wire.protocol import JSON
+from zzol_relay.telemetry import HubRenderFailed
 
 RULES = {"room": Rules(per_user="hands")}
 DEALT = {"turn": 3, "hands": {"ann": [7, 9], "bob": [2], "": [1]}}

@@ -16,9 +16,9 @@ from tests.support.outbox import KEY, STREAMS, execute, record
 from tests.support.rows import rows_read
 from tests.support.waiting import until, wait_until
 from zzol_relay import Event, InboundEvent, RejectedError, Relay, Stream
-from zzol_relay.core.telemetry import SubscriptionRead
 from zzol_relay.metrics import METRICS, Metrics
 from zzol_relay.operations.sql.statistics import StatisticsStore
+from zzol_relay.telemetry import SubscriptionRead
 
 KINDS = {metric.name: metric.kind for metric in METRICS}
 

@@ -7,10 +7,10 @@ import pytest
 from tests.support.diagnosis import findings, instance, lag, overview
 from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.base.reporting.observers import AGE_BOUNDS, Counters
-from zzol_relay.core.telemetry import Published
 from zzol_relay.operations.redis.diagnostics import RedisState
 from zzol_relay.operations.trends import Trends, quantile
 from zzol_relay.recovery.losses.sql.reports import DataLoss, Repaired
+from zzol_relay.telemetry import Published
 
 pytestmark = pytest.mark.quick
 

@@ -22,10 +22,10 @@ from zzol_relay import ConfigurationError, Health, Relay, Stream, migrate
 from zzol_relay.base.background.liveness import LivenessTracker
 from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.cleanup.job import Cleanup
-from zzol_relay.core.telemetry import CleanedUp, LoopFailed, Settled
 from zzol_relay.metrics import Metrics
 from zzol_relay.operations.process_health import SingleFlight, evaluate_health
 from zzol_relay.probes import serve_probes
+from zzol_relay.telemetry import CleanedUp, LoopFailed, Settled
 
 LOOPS = {
     "heartbeat", "poller", "poller-lease", "scheduled", "scheduled-busy", "recovery", "retries", "pauses",

@@ -15,9 +15,9 @@ from tests.support.outbox import KEY, STREAMS, execute, record
 from tests.support.restorable_redis import RestorableRedis, restorable_redis
 from tests.support.streams import Entry, entries, outbox_rows, statuses
 from zzol_relay import BrokerUnavailableError, ConfigurationError, Event, Relay, Republished, Stream
-from zzol_relay.core.telemetry import DataLossDetected, DeadLettered, Restored
 from zzol_relay.operations.republish import batches_by_size
 from zzol_relay.recovery.losses.sql.republish import RepublishStore
+from zzol_relay.telemetry import DataLossDetected, DeadLettered, Restored
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

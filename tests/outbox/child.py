@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 
 from tests.support.outbox import STREAMS, before_sending, when
 from zzol_relay import Relay
-from zzol_relay.core.telemetry import Claimed, Published
+from zzol_relay.telemetry import Claimed, Published
 
 ROLE, POINT = sys.argv[1:]
 REDIS_URL = os.environ["REDIS_URL"]

@@ -21,10 +21,10 @@ from tests.support.telemetry_recorder import TelemetryRecorder, circuit_closed, 
 from tests.support.timeouts import SHORT
 from tests.support.waiting import MAX_WAIT, until, wait_until
 from zzol_relay import Event, Relay
-from zzol_relay.core.telemetry import Deferred, LoopSucceeded, Published, Recorded
 from zzol_relay.outbox import after_commit
 from zzol_relay.outbox.after_commit import AfterCommit
 from zzol_relay.outbox.sql.poller.claims import ClaimStore
+from zzol_relay.telemetry import Deferred, LoopSucceeded, Published, Recorded
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

@@ -11,12 +11,12 @@ from tests.support.streams import entries_in_order, statuses
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter
 from zzol_relay.base.database.row_status import Status
-from zzol_relay.core.telemetry import Deferred
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.redis.outcome import Outcome, OutcomeKind
 from zzol_relay.outbox.redis.publisher import OutboxPublisher
 from zzol_relay.outbox.sql.poller.claim_query import ClaimQuery
 from zzol_relay.outbox.sql.poller.claims import ClaimStore
+from zzol_relay.telemetry import Deferred
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.extended, pytest.mark.locks_and_plans]
 

@@ -14,7 +14,7 @@ from tests.support.streams import values
 from tests.support.telemetry_recorder import failure_of
 from tests.support.waiting import wait_until
 from zzol_relay import sql_api
-from zzol_relay.core.telemetry import BinlogChanged
+from zzol_relay.telemetry import BinlogChanged
 
 COMPRESSED = {
     "mariadb": "log_bin_compress = ON, GLOBAL log_bin_compress_min_len = 10",

@@ -7,8 +7,8 @@ from unittest import mock
 import pytest
 
 from tests.support.waiting import MAX_WAIT
-from zzol_relay.core.telemetry import CircuitChanged
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
+from zzol_relay.telemetry import CircuitChanged
 
 pytestmark = pytest.mark.quick
 

@@ -14,7 +14,7 @@ from tests.support.outbox import let_time_pass, make_due, record
 from tests.support.processes import Child
 from tests.support.streams import check_order, entries, entries_in_order, outbox_rows, statuses, values
 from zzol_relay import Relay
-from zzol_relay.core.telemetry import DuplicatesSuppressed, Recovered
+from zzol_relay.telemetry import DuplicatesSuppressed, Recovered
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

@@ -15,7 +15,7 @@ from tests.support.telemetry_recorder import failure_of
 from tests.support.timeouts import SHORT
 from tests.support.timing import within
 from zzol_relay import Event, Relay, SchemaError
-from zzol_relay.core.telemetry import LoopFailed, Published, Settled
+from zzol_relay.telemetry import LoopFailed, Published, Settled
 
 
 @pytest.mark.usefixtures("relay_tables")

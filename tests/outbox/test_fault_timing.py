@@ -14,8 +14,8 @@ from tests.support.outbox import KEY, execute, record, when
 from tests.support.streams import entries, statuses
 from tests.support.timeouts import IDLE_TRANSACTION, SHORT
 from tests.support.waiting import wait_until
-from zzol_relay.core.telemetry import CircuitChanged, Claimed, Published, Recorded
 from zzol_relay.outbox.sql.poller.scheduling.interface import Candidates
+from zzol_relay.telemetry import CircuitChanged, Claimed, Published, Recorded
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

@@ -15,9 +15,9 @@ from tests.support.rows import rows_read
 from tests.support.streams import entries_in_order, statuses
 from tests.support.waiting import wait_until
 from zzol_relay import Event, Stream
-from zzol_relay.core.telemetry import Claimed, Published, ShardUnusable
 from zzol_relay.outbox.sql.poller.claims import ClaimStore
 from zzol_relay.outbox.sql.poller.parking import Hold
+from zzol_relay.telemetry import Claimed, Published, ShardUnusable
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

@@ -6,7 +6,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import execute, record
 from tests.support.streams import entries, outbox_rows, statuses
 from tests.support.waiting import wait_until
-from zzol_relay.core.telemetry import DataLossDetected, DeadLettered
+from zzol_relay.telemetry import DataLossDetected, DeadLettered
 
 pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("relay_tables")]
 

@@ -14,9 +14,9 @@ from tests.support.outbox import column, execute, make_due, when
 from tests.support.streams import entries, outbox_rows, values
 from tests.support.waiting import wait_until
 from zzol_relay import Event, RelayError
-from zzol_relay.core.telemetry import Published, Recorded
 from zzol_relay.outbox.after_commit import AfterCommit
 from zzol_relay.outbox.sql.writer import OutboxWriter
+from zzol_relay.telemetry import Published, Recorded
 
 pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("relay_tables")]
 

@@ -10,7 +10,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import KEY, before_sending, execute, record
 from tests.support.streams import check_order, entries, entries_in_order, outbox_rows, statuses
 from zzol_relay import Event, Relay
-from zzol_relay.core.telemetry import Claimed, DeadLettered, Deferred, PublishFailed
+from zzol_relay.telemetry import Claimed, DeadLettered, Deferred, PublishFailed
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

@@ -15,11 +15,11 @@ from tests.support.outbox import STREAMS, before_sending, execute, make_due, rec
 from tests.support.streams import check_order, entries, entries_in_order, outbox_rows, statuses
 from zzol_relay import Event, Relay, Settings, Status
 from zzol_relay.base.database.tables import UNCLAIMED
-from zzol_relay.core.telemetry import Claimed, ClaimLost, Deferred, Published, Settled
 from zzol_relay.outbox.after_commit import AfterCommit
 from zzol_relay.outbox.delivery import Delivery
 from zzol_relay.outbox.delivery_result import DeliveryResult
 from zzol_relay.outbox.sql.poller.claims import ClaimStore
+from zzol_relay.telemetry import Claimed, ClaimLost, Deferred, Published, Settled
 
 pytestmark = [
     pytest.mark.usefixtures("relay_tables"),

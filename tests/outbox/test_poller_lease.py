@@ -8,8 +8,8 @@ from tests.support.outbox import STREAMS, execute, record, when
 from tests.support.streams import entries_in_order, outbox_rows, statuses
 from tests.support.waiting import wait_until
 from zzol_relay import Settings
-from zzol_relay.core.telemetry import Claimed, LoopSucceeded, Published, Recovered
 from zzol_relay.outbox.sql.poller.claims import ClaimStore
+from zzol_relay.telemetry import Claimed, LoopSucceeded, Published, Recovered
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

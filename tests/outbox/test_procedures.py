@@ -19,7 +19,7 @@ from tests.support.streams import entries_in_order, outbox_rows, statuses, value
 from tests.support.waiting import wait_until
 from zzol_relay import EventError, Settings, Stream, sql_api, stream_keys
 from zzol_relay.base.redis.keys import shard_of
-from zzol_relay.core.telemetry import LoopSucceeded
+from zzol_relay.telemetry import LoopSucceeded
 
 STREAMS = [Stream(name="room", shards=5)]
 DEADLOCK = 1213

@@ -16,10 +16,10 @@ from tests.support.telemetry_recorder import TelemetryRecorder
 from tests.support.timeouts import relaxed_settings
 from zzol_relay import Event, Stream, stream_keys
 from zzol_relay.base.redis.epochs import epoch_command
-from zzol_relay.core.telemetry import DataLossDetected
 from zzol_relay.outbox.ordering import Mode, OutgoingEvent
 from zzol_relay.outbox.redis.outcome import Outcome, OutcomeKind
 from zzol_relay.outbox.redis.publisher import OutboxPublisher
+from zzol_relay.telemetry import DataLossDetected
 
 pytestmark = [ON_EACH, pytest.mark.quick]
 

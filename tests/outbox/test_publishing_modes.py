@@ -11,7 +11,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import KEY, STREAMS, before_sending, column, execute, record
 from tests.support.streams import entries, statuses
 from zzol_relay import Relay
-from zzol_relay.core.telemetry import Settled
+from zzol_relay.telemetry import Settled
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 

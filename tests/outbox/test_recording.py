@@ -23,8 +23,8 @@ from zzol_relay import (
     UnknownStreamError,
 )
 from zzol_relay.base.database.tables import UNCLAIMED
-from zzol_relay.core.telemetry import Published, Recorded, Settled
 from zzol_relay.outbox.after_commit import AfterCommit
+from zzol_relay.telemetry import Published, Recorded, Settled
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.quick, pytest.mark.main_path]
 

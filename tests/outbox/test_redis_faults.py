@@ -18,8 +18,8 @@ from tests.support.telemetry_recorder import TelemetryRecorder, circuit_closed, 
 from tests.support.timeouts import SHORT
 from tests.support.waiting import wait_until
 from zzol_relay import Relay, Stream
-from zzol_relay.core.telemetry import CircuitChanged, DataLossDetected, ShardUnusable
 from zzol_relay.embedded import RedisServer
+from zzol_relay.telemetry import CircuitChanged, DataLossDetected, ShardUnusable
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 

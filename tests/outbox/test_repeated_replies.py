@@ -9,7 +9,7 @@ from tests.support.consumers import add_numbers
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column
 from zzol_relay import Event, InvalidEventError
-from zzol_relay.core.telemetry import ConsumerDeadLettered, ConsumerHandled
+from zzol_relay.telemetry import ConsumerDeadLettered, ConsumerHandled
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 

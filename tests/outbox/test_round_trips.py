@@ -12,7 +12,7 @@ from tests.support.outbox import column, execute
 from tests.support.streams import entries_in_order, outbox_rows, statuses, values
 from tests.support.waiting import wait_until
 from zzol_relay import Event, InvalidEventError, SequenceError
-from zzol_relay.core.telemetry import Recorded
+from zzol_relay.telemetry import Recorded
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

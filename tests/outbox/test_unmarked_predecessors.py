@@ -10,8 +10,8 @@ from tests.support.procedures import commit_one
 from tests.support.streams import entries, entries_in_order, outbox_rows, statuses
 from tests.support.waiting import wait_until
 from zzol_relay import sql_api
-from zzol_relay.core.telemetry import Claimed, ClaimLost, Deferred
 from zzol_relay.outbox.after_commit import AfterCommit
+from zzol_relay.telemetry import Claimed, ClaimLost, Deferred
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

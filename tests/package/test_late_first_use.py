@@ -8,7 +8,7 @@ from sqlalchemy.orm import Session
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column
 from zzol_relay import Stream
-from zzol_relay.core.telemetry import Recorded
+from zzol_relay.telemetry import Recorded
 
 START = """
     import atexit, importlib, os, pkgutil, sys

@@ -73,7 +73,7 @@ def test_a_relay_that_was_made_loads_nothing_more_while_it_works(run_child, sqli
 
 
 FIRST_USES = """
-    import importlib, inspect, os, pickle, pkgutil, sys, threading, traceback, typing, warnings
+    import importlib, inspect, os, pickle, pkgutil, sys, traceback, typing
     import zzol_relay
 
     def in_a_fork(use):
@@ -115,44 +115,7 @@ def test_each_first_use_finds_the_names_and_their_types(run_child):
     def unpickling():
         assert pickle.loads(b"czzol_relay.hub.limits\\nLimits\\n.") is zzol_relay.hub.Limits
 
-    def old_name():
-        with warnings.catch_warnings(record=True, action="always") as caught:
-            assert issubclass(zzol_relay.hub.AttachRefusedError, zzol_relay.RelayError)
-        assert [each.category for each in caught] == [DeprecationWarning]
-
-    for use in (attributes, listing, star, hints, unpickling, old_name):
+    for use in (attributes, listing, star, hints, unpickling):
         in_a_fork(use)
-    """
-    run_child(FIRST_USES + script).output()
-
-
-@pytest.mark.release
-def test_threads_that_load_the_hub_at_once_get_classes_with_their_old_names(run_child):
-    script = """
-    OLD_MEMBERS = [
-        ("hub", "Hub", "attach"), ("hub", "Limits", "ring_bytes"), ("hub.hub", "Hub", "attach"),
-        ("hub.client", "Client", "abort"), ("hub.auth.tokens", "Grant", "subject"),
-        ("hub.rooms.snapshot", "Snapshot", "messages"), ("hub.limits", "Limits", "ring_bytes"),
-    ]
-    found = []
-    together = threading.Barrier(len(OLD_MEMBERS) + 1)
-
-    def load(module, name, member):
-        together.wait()
-        found.append(member in vars(getattr(importlib.import_module(f"zzol_relay.{module}"), name)))
-
-    def race():
-        sys.setswitchinterval(1e-5)
-        threads = [threading.Thread(target=load, args=each) for each in OLD_MEMBERS]
-        for thread in threads:
-            thread.start()
-        together.wait()
-        zzol_relay.Relay("sqlite:////never/opened.db").hub
-        for thread in threads:
-            thread.join()
-        assert found == [True] * len(OLD_MEMBERS), found
-
-    for _ in range(3):
-        in_a_fork(race)
     """
     run_child(FIRST_USES + script).output()

@@ -1,6 +1,7 @@
 """What users may rely on: the names of ``zzol_relay``, and an ``__all__`` in every public module."""
 
 import importlib
+import inspect
 import pkgutil
 from importlib import metadata
 from pathlib import Path
@@ -44,17 +45,20 @@ def test_the_public_names_are_pinned_and_documented():
         assert thing.__doc__ or not isinstance(thing, type), name
 
 
-def test_both_paths_of_telemetry_offer_the_same_classes():
-    earlier = importlib.import_module("zzol_relay.core.telemetry")
-    assert zzol_relay.telemetry.__all__ == earlier.__all__
-    for name in earlier.__all__:
-        assert getattr(zzol_relay.telemetry, name) is getattr(earlier, name)
-    assert zzol_relay.telemetry.Published.__module__ == "zzol_relay.core.telemetry"
+@pytest.mark.extended
+@pytest.mark.parametrize("name", [f"zzol_relay{name}" for name in (*surface.MODULES, ".telemetry")])
+def test_a_public_class_reports_the_module_that_defines_it(name):
+    module = importlib.import_module(name)
+    things = [getattr(module, each) for each in module.__all__]
+    for cls in (each for each in things if isinstance(each, type)):
+        defining = importlib.import_module(cls.__module__)
+        assert defining.__spec__.name == cls.__module__
+        assert f"class {cls.__name__}" in inspect.getsource(defining)
 
 
 @pytest.mark.extended
 def test_what_a_module_offers_exists():
-    public = {f"zzol_relay{name}" for name in (*surface.MODULES, ".telemetry", ".core.telemetry")}
+    public = {f"zzol_relay{name}" for name in (*surface.MODULES, ".telemetry")}
     for name in sorted({*MODULES, *public}):
         module = importlib.import_module(name)
         offered = getattr(module, "__all__", ())

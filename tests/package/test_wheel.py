@@ -120,8 +120,6 @@ def test_the_wheel_has_the_files_of_the_package_and_no_others(wheel):
         *(f"zzol_relay/dashboard/{path.relative_to(DASHBOARD)}" for path in DASHBOARD.glob("[st]*/*")),
         "zzol_relay/py.typed",
         "zzol_relay/hub/http/events.js",
-        "zzol_relay/compat/README.md",
-        "zzol_relay/compat/UPGRADING.md",
         "zzol_relay/cli/init/configuration.toml",
         *(target for source, target in INCLUDED.items() if (ROOT / source).is_file()),
         "zzol_relay/outbox/sql/procedures.sql",

@@ -12,8 +12,8 @@ import redis
 from loadtest.harness.cluster import start_cluster
 from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError, ConfigurationError, InvalidEventError, Stream, stream_keys
-from zzol_relay.core.telemetry import ListenerFailed, LoopFailed
 from zzol_relay.projections import Timer, projection, shard, timers
+from zzol_relay.telemetry import ListenerFailed, LoopFailed
 
 (KEY,) = stream_keys("zzol", "room", 1)
 SNAPSHOT = f"{KEY}:projection:logs:1"

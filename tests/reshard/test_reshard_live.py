@@ -19,7 +19,7 @@ from tests.support.selection import first_few
 from tests.support.streams import statuses
 from tests.support.waiting import until, wait_until
 from zzol_relay import Event, ReshardError, Stream, stream_keys
-from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed
+from zzol_relay.telemetry import DataLossDetected, EntriesMissed
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 

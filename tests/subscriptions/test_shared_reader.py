@@ -15,8 +15,8 @@ from tests.support.timeouts import SHORT
 from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError, Entry, Stream, Subscription
 from zzol_relay.base.redis.keys import stream_key, stream_keys
-from zzol_relay.core.telemetry import DataLossDetected, LoopFailed
 from zzol_relay.embedded import RedisServer, free_port
+from zzol_relay.telemetry import DataLossDetected, LoopFailed
 
 KEYS = stream_keys("zzol", "room", 40)
 A, B, C = KEYS[:3]

@@ -13,8 +13,8 @@ from tests.support.timing import within
 from tests.support.waiting import until
 from zzol_relay import Entry, Stream
 from zzol_relay.base.redis.keys import stream_key
-from zzol_relay.core.telemetry import ListenerFailed, LoopFailed, LoopSucceeded
 from zzol_relay.subscriptions.redis.reader import LiveReaders
+from zzol_relay.telemetry import ListenerFailed, LoopFailed, LoopSucceeded
 
 
 @ON_VALKEY_TOO

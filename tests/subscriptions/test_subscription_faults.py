@@ -19,9 +19,9 @@ from tests.support.subscriptions import KEY, add
 from tests.support.timeouts import SHORT, relaxed_settings
 from tests.support.waiting import until
 from zzol_relay import BrokerError, Event, Stream
-from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed, LoopFailed
 from zzol_relay.embedded import RedisServer
 from zzol_relay.outbox.redis.publisher import OutboxPublisher
+from zzol_relay.telemetry import DataLossDetected, EntriesMissed, LoopFailed
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ from tests.support.telemetry_recorder import TelemetryRecorder
 from tests.support.timeouts import relaxed_settings
 from zzol_relay import Event, Settings, Stream
 from zzol_relay.base.events.event_defaults import complete
-from zzol_relay.core.telemetry import DirectCircuitChanged
 from zzol_relay.direct.redis.publisher import DirectPublisher, SyncDirectPublisher
 from zzol_relay.embedded import RedisServer
+from zzol_relay.telemetry import DirectCircuitChanged
 
 
 def tap(number: int = 0, room: str | None = "A", **changes: Any) -> Event:

@@ -17,9 +17,9 @@ from websockets.exceptions import ConnectionClosed
 from tests.support import timeouts
 from tests.support.waiting import until
 from zzol_relay.base.redis.keys import shard_of, stream_key
-from zzol_relay.core.telemetry import HubClosed, HubRefused, HubSubscribed
 from zzol_relay.hub import Hub, Limits, Tokens
 from zzol_relay.server.listener import Listener
+from zzol_relay.telemetry import HubClosed, HubRefused, HubSubscribed
 
 TOKENS = Tokens({"k": b"k" * 32}, leeway=0, subscriptions=True)
 HTTP_TIMEOUT = 30

@@ -1,13 +1,11 @@
-"""Earlier releases. ``tests/released`` has a file for each, listing what it added to the public surface.
+"""Earlier releases, whose stored data the upgrade tests open.
 
-``python -m tests.support.releases COMMIT`` adds a list.
+``python -m tests.support.releases`` pins the public interface of the working tree.
 """
 
 import os
-import re
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
 from tests.support.requirements import skip_or_fail
@@ -15,9 +13,14 @@ from tests.support.requirements import skip_or_fail
 ROOT = Path(__file__).resolve().parents[2]
 LISTS = ROOT / "tests" / "released"
 COMPILED = ROOT / "build" / "releases"
-COMMITS = sorted(path.stem for path in LISTS.glob("*.txt"))
-PREVIOUS = re.findall(r"(?m)^\| \d+ \| [\d.]+, `(\w+)`", (LISTS / "README.md").read_text(encoding="utf-8"))[0]
-"""The newest release."""
+SURFACE = LISTS / "surface.txt"
+COMMITS = (
+    "05d6208", "067412f", "7b787d6", "9e4b595", "055610e", "5e3f4b7", "662eb40", "af836d1", "d95effb", "67d8c99",
+    "de7ad2b", "6119e17", "3b558b3", "b073249", "1f2fa76", "91bc9ff", "c5905d4", "31f0c7e", "7d525ab",
+)  # fmt: skip
+"""The releases after 0.1, oldest first. Release 0.1 and ``676a3a6`` have tests of their own."""
+PREVIOUS = COMMITS[-1]
+"""The newest release, which is the only one that may run beside this code."""
 NEWER_DEPENDENCIES = Path(sys.prefix) / "for-releases"
 """Earlier releases cannot run with the oldest dependencies of this one. ``make test-oldest`` installs theirs here."""
 
@@ -54,31 +57,13 @@ def link_dependencies(directory: Path) -> None:
         (directory / package.name).symlink_to(package)
 
 
-def additions_of(commit: str) -> list[str]:
-    """The lines of the public surface that this release was the first to promise."""
-    return (LISTS / f"{commit}.txt").read_text(encoding="utf-8").splitlines()
-
-
-def add_list(revision: str) -> Path:
-    found = subprocess.run(
-        ["git", "rev-parse", "--short=7", "--verify", "--quiet", f"{revision}^{{commit}}"],
-        cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False,
-    )  # fmt: skip
-    commit = found.stdout.strip()
-    if not commit:
-        sys.exit(f"{revision!r} is no commit of this clone")
-    with tempfile.TemporaryDirectory() as code:
-        check_out(commit, Path(code))
-        # With -P, the modules beside the reader cannot hide others of the same name.
-        reader = [sys.executable, "-P", Path(__file__).with_name("surface.py")]
-        lines = subprocess.check_output(reader, cwd=code, env={**os.environ, "PYTHONPATH": code}, text=True)
-    path = LISTS / f"{commit}.txt"
-    known = {line for other in COMMITS if other != commit for line in additions_of(other)}
-    added = [line for line in lines.splitlines() if line not in known]
-    # Write the file even if it's empty, because its name selects the release for the upgrade tests.
-    path.write_text("".join(f"{line}\n" for line in added), encoding="utf-8")
-    return path
+def pin_surface() -> None:
+    # With -P, the modules beside the reader cannot hide others of the same name.
+    reader = [sys.executable, "-P", Path(__file__).with_name("surface.py")]
+    lines = subprocess.check_output(reader, cwd=ROOT, env={**os.environ, "PYTHONPATH": str(ROOT)}, text=True)
+    SURFACE.write_text(lines, encoding="utf-8")
 
 
 if __name__ == "__main__":
-    print("wrote", add_list(sys.argv[1]).relative_to(ROOT))
+    pin_surface()
+    print("wrote", SURFACE.relative_to(ROOT))

@@ -174,7 +174,7 @@ def _relay() -> Iterator[str]:
 
 
 def _telemetry() -> Iterator[str]:
-    for name, cls in vars(importlib.import_module("zzol_relay.core.telemetry")).items():
+    for name, cls in vars(importlib.import_module("zzol_relay.telemetry")).items():
         if inspect.isclass(cls) and zzol_relay.TelemetryEvent in cls.__mro__[1:] and not name.startswith("_"):
             yield f"telemetry {name}"
             yield from (f"telemetry {name}.{field}" for field in _fields(cls))

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar, overload
 
 from tests.support.waiting import MAX_WAIT
-from zzol_relay.core.telemetry import CircuitChanged, LoopFailed, LoopSucceeded, TelemetryEvent
+from zzol_relay.telemetry import CircuitChanged, LoopFailed, LoopSucceeded, TelemetryEvent
 
 T = TypeVar("T")
 

@@ -32,7 +32,7 @@ IDLE_TRANSACTION = "zzol_relay.base.database.connections.limits._IDLE_TRANSACTIO
 SHORT = 6.0
 """A limit that a test lets fire. It is longer than the machine stands still, so it fires only for the test's fault."""
 
-_AS_USERS_RUN_THEM = ("compat/", "docs/", "game_server/", "loadtest/", "package/", "upgrades/")
+_AS_USERS_RUN_THEM = ("docs/", "game_server/", "loadtest/", "package/", "upgrades/")
 """The programs of these folders get no variables: they are examples, benchmarks or earlier releases."""
 
 

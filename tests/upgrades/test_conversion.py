@@ -33,8 +33,8 @@ from zzol_relay import BrokerError, BrokerUnavailableError, Event, SchemaError, 
 from zzol_relay.base.database.migrate import _run_alembic, head_revision, relay_table_names, upgrade
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.keys import shard_of
-from zzol_relay.compat.channels import channel_of
-from zzol_relay.compat.conversion import redis_link, shards, tables
+from zzol_relay.conversion import redis_link, shards, tables
+from zzol_relay.conversion.channels import channel_of
 from zzol_relay.embedded import RedisServer
 
 pytestmark = [pytest.mark.upgrades, pytest.mark.timeout(120)]

@@ -11,7 +11,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import wait_until
 from zzol_relay import InvalidEventError, Settings, Stream, migrate, stream_keys
 from zzol_relay.base.events.inbound_event import decode_event
-from zzol_relay.compat.conversion import left_behind, redis_link
+from zzol_relay.conversion import left_behind, redis_link
 
 pytestmark = pytest.mark.upgrades
 

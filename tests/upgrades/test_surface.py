@@ -1,23 +1,17 @@
-"""A program that was written for an earlier release keeps working: no name, argument, setting, flag or route goes."""
+"""No public name, argument, setting, flag or route goes by accident."""
 
 import pytest
 
 from tests.support import surface
-from tests.support.releases import COMMITS, additions_of
+from tests.support.releases import SURFACE
 
 pytestmark = pytest.mark.quick
 
 
-def test_everything_that_was_released_is_still_there():
-    assert any(map(additions_of, COMMITS))
-    present = surface.read()
-    for commit in COMMITS:
-        assert surface.broken(additions_of(commit), present) == [], f"users have relied on these since {commit}"
-
-
-def test_each_promise_is_stored_only_once():
-    lines = [line for commit in COMMITS for line in additions_of(commit)]
-    assert len(lines) == len(set(lines))
+def test_the_pinned_interface_is_still_there():
+    pinned = SURFACE.read_text(encoding="utf-8").splitlines()
+    assert len(pinned) > 1000
+    assert surface.broken(pinned, surface.read()) == [], "write the upgrade step, and then run make released"
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from websockets.asyncio.server import serve
 
 import zzol_relay
 from zzol_relay import DeadLetterFilter, Event, RejectedError, Relay, Stream, migrate, stream_keys
-from zzol_relay.core.telemetry import ConsumerFailed, Published
+from zzol_relay.telemetry import ConsumerFailed, Published
 
 NAME = sys.argv[1]
 STREAMS = [Stream(name="order", groups=True), Stream(name="mail"), Stream(name="room", shards=2)]

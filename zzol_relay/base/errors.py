@@ -81,7 +81,6 @@ class UnknownStreamError(EventError):
 class SequenceError(EventError):
     """The sequence number that you supplied isn't higher than the channel's last sequence number."""
 
-    # old_names.attach() wraps this constructor to route legacy calls to compat.events.make_sequence_error.
     def __init__(
         self,
         channel: str,

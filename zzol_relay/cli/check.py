@@ -40,7 +40,7 @@ def check(
     options.start_logging("warning")
     checks = check_all(options.settings, role)
     if json:
-        print_json([dataclasses.asdict(each) | {"mend": each.fix} for each in checks])  # compat
+        print_json([dataclasses.asdict(each) for each in checks])
     else:
         print_table(("Check", "Verdict", "Found", "Fix"), [dataclasses.astuple(each) for each in checks])
     if any(each.verdict == "fail" for each in checks):

@@ -172,7 +172,7 @@ def list_(
         del found[limit:]
         print_note(f"more dead letters match. Add --after {found[-1].id} for the next page, or --count.")
     if json:
-        print_json([_fields(letter, payload, json=True) for letter in found])
+        print_json([_fields(letter, payload) for letter in found])
         return
     columns = ["No", "Event id", "Type", "Channel", "Sequence", "Attempts", "Since", "Error"]
     rows = [_row(letter) for letter in found]
@@ -223,7 +223,7 @@ def show(
                 raise
             suggest_row_numbers(relay, [id], "show")
             raise DeadLetterError(f"in the outbox, {error}") from None
-        fields = _fields(letter, payload, json=json)
+        fields = _fields(letter, payload)
         if not of_consumer:
             fields["waiting_behind"] = relay.events.waiting_behind(id)
     if json:
@@ -357,9 +357,9 @@ def _dead_letters(relay: Relay, of_consumers: bool) -> Any:
     return relay.consumer_dead_letters if of_consumers else relay.dead_letters
 
 
-def _fields(letter: OutboxRecord | ConsumerDeadLetter, payload: bool = False, *, json: bool) -> dict[str, Any]:
+def _fields(letter: OutboxRecord | ConsumerDeadLetter, payload: bool = False) -> dict[str, Any]:
     if isinstance(letter, OutboxRecord):
-        return record_fields(letter, payload=payload, json=json)
+        return record_fields(letter, payload=payload)
     fields = {field.name: getattr(letter, field.name) for field in dataclasses.fields(letter)}
     entry = fields.pop("fields")
     if payload:

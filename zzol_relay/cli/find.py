@@ -70,7 +70,7 @@ def find(
                 _print_dead_letters(relay, letters, json, payload)
                 return
     if json:
-        print_json([record_fields(record, json=True) for record in records])
+        print_json([record_fields(record) for record in records])
     elif records:
         print_table(
             ("No", "Event id", "Type", "Stream key", "Channel", "Sequence", "Status", "Attempts", "Recorded", "Took"),
@@ -141,7 +141,7 @@ def _print_history(history: EventHistory, json: bool, payload: bool) -> None:
         print_note("only the newest audit entries were searched, so older actions of operators may be missing.")
     if not history.complete:
         print_note("not all events were searched, so the list of events that this event caused may be incomplete.")
-    fields = record_fields(history.record, payload=payload, json=json)
+    fields = record_fields(history.record, payload=payload)
     fields |= {"entry": history.entry, "waiting_behind": history.waiting_behind}
     if json:
         lists = {"audit": history.audit, "failures": history.failures, "deliveries": history.deliveries}

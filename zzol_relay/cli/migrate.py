@@ -11,7 +11,6 @@ import typer
 
 from zzol_relay.base.config.settings import Settings, value_sources
 from zzol_relay.base.database.migrate import pending_revisions, upgrade
-from zzol_relay.base.early.lazy_adapters import load
 from zzol_relay.cli.context import Options, make_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.migrations import migration_sql
@@ -26,10 +25,10 @@ def migrate(
     check: Annotated[
         bool, typer.Option("--check", help="Only list pending migrations. Exit code 4 if there are any, else 0.")
     ] = False,
-    empty_redis: Annotated[  # compat
+    empty_redis: Annotated[
         bool, typer.Option("--empty-redis", help="Convert pre-1.0 tables even if Redis has lost their streams.")
     ] = False,
-    old_entries: Annotated[  # compat
+    old_entries: Annotated[
         bool, typer.Option("--old-entries", help="Turn unread entries in leftover pre-1.0 shards into dead letters.")
     ] = False,
 ) -> None:
@@ -57,7 +56,9 @@ def migrate(
         applied = upgrade(database, options.settings, progress=progress, empty_redis=empty_redis)
         print(f"applied {', '.join(applied)}" if applied else "nothing to do")
         if old_entries:
-            load("conversion.left_behind.take_over")(options.settings, progress)  # compat
+            from zzol_relay.conversion.left_behind import take_over
+
+            take_over(options.settings, progress)
         if old_entries or _has_redis(options):
             from zzol_relay.operations.checks import check_old_shards
 

@@ -14,7 +14,6 @@ from typing import Any
 
 import orjson
 
-from zzol_relay.base.early.lazy_adapters import load
 from zzol_relay.base.events.data import format_data
 from zzol_relay.dead_letters.sql.error_groups import ErrorGroup
 from zzol_relay.operations.event_history import DirectEvent
@@ -101,14 +100,12 @@ def print_groups(groups: Sequence[ErrorGroup], json: bool, *, count_all: Callabl
     print_table(("Group", "Events", "First seen", "Last seen", "Error"), rows)
 
 
-def record_fields(record: OutboxRecord | DirectEvent, *, payload: bool = False, json: bool = False) -> dict[str, Any]:
+def record_fields(record: OutboxRecord | DirectEvent, *, payload: bool = False) -> dict[str, Any]:
     """Convert an event to a dictionary. The payload is included only on request, as it may contain personal data."""
     fields = {field.name: getattr(record, field.name) for field in dataclasses.fields(record)}
     fields["status"] = str(record.status)
     fields["published_at"] = record.published_at if isinstance(record, OutboxRecord) else record.created_at
     del fields["payload"]
-    if json and isinstance(record, OutboxRecord):  # compat
-        fields |= load("json_keys.of_record")(record)
     if payload:
         fields["payload"] = _decoded(record.payload)
     return fields

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -10,7 +9,6 @@ import typer
 from typer.core import TyperGroup
 
 from zzol_relay.base.config.settings_file import load_settings, read_file
-from zzol_relay.base.early.lazy_adapters import load
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.cli import logs
 from zzol_relay.cli.check import check
@@ -176,10 +174,4 @@ def configure(
 def main() -> None:
     """Run the program with ``sys.argv``. This always raises ``SystemExit``."""
     with exit_on_error():
-        (load("commands.app") if _has_legacy_arguments(sys.argv[1:]) else app)(prog_name="zzol-relay")  # compat
-
-
-def _has_legacy_arguments(arguments: list[str]) -> bool:
-    words = {each.partition("=")[0] for each in arguments}
-    has_old_stream = "--stream" in words and not words.isdisjoint(("dead-letters", "find"))
-    return has_old_stream or not words.isdisjoint(("inbox-dead-letters", "--aggregate", "--markdown"))
+        app(prog_name="zzol-relay")

@@ -13,7 +13,6 @@ from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.migrate import current_revision, head_revision
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.deployment.sql.instances import Instance
-from zzol_relay.base.early.lazy_adapters import load
 from zzol_relay.cli.context import Json, make_relay, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.first_steps import first_step
@@ -48,8 +47,7 @@ def status(
                 "findings": findings,
                 "backlog": backlog,
                 "schema": {"revision": revision, "head": head_revision()},
-                "instances": [load("json_keys.of_instance")(each, options.settings) for each in instances],  # compat
-                **load("json_keys.of_status")(found, findings, options.settings),  # compat
+                "instances": instances,
             }
         )
     else:

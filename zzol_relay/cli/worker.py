@@ -167,7 +167,7 @@ def _check_schema(relay: Relay) -> None:
     except SQLAlchemyError as error:
         _log.warning("the database does not answer yet", extra={"error": explain(error)[1]})
         return
-    if not fits and current_revision(engine, relay.settings) == EARLY:  # compat
+    if not fits and current_revision(engine, relay.settings) == EARLY:
         raise SchemaError(CONVERT_FIRST)
     if not fits:
         raise SchemaError("the relay's tables are missing or too old; run 'zzol-relay migrate'")

@@ -11,13 +11,7 @@ Each page has a module: ``overview`` (with ``live``, ``charts`` and ``consumer_r
 navigation bar.
 """
 
-import sys
-
-from zzol_relay.base.early.lazy_adapters import add_arguments, add_members
 from zzol_relay.dashboard.app import make_dashboard
 from zzol_relay.dashboard.auth import Access, Authenticator, Viewer
 
 __all__ = ["Access", "Authenticator", "Viewer", "make_dashboard"]
-
-add_members(Access, "dashboard_arguments.OldAccess", asks="Use has_login.")  # compat
-add_arguments(sys.modules[__name__], "make_dashboard", "dashboard_arguments.make_dashboard")  # compat

@@ -23,7 +23,6 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
 from zzol_relay.base.deployment.pauses import Pause
-from zzol_relay.base.early.lazy_adapters import load
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.forms import Form
@@ -91,10 +90,7 @@ class Query:
         "consumer",
         "cause",
         "group",
-        "stream",
-        "aggregate",
     )
-    """The last two names are deprecated, but ``DeadLetterFilter`` still accepts them."""  # compat
 
     def __init__(self, values: Mapping[str, str]) -> None:
         self.values = {name: values.get(name, "").strip()[:200] for name in self.NAMES}
@@ -407,14 +403,7 @@ def failure_routes(site: Site) -> list[Route]:
             Route(f"/{kind}/preview", site.action(each.preview), methods=["POST"]),
             Route(f"/{kind}/act", site.action(each.act), methods=["POST"]),
         ]
-    return routes + [_as_inbox(route) for route in routes if route.path.startswith(f"/{CONSUMERS}")]
-
-
-def _as_inbox(route: Route) -> Route:  # compat
-    async def respond(request: Request) -> Any:
-        return await load("dashboard_routes.inbox")(route.endpoint, request)
-
-    return Route(route.path.replace(CONSUMERS, "inbox"), respond, methods=route.methods)
+    return routes
 
 
 def _parse_numbers(text: str) -> list[int]:

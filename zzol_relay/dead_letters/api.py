@@ -82,7 +82,6 @@ class FailedEvents(Generic[Letter, Id]):
         return total
 
 
-# old_names.attach() wraps discard(): old calls go to compat.dead_letters.move.
 class DeadLetters(FailedEvents[Letter, Id]):
     """Lists, replays and discards dead letters.
 
@@ -104,7 +103,6 @@ class DeadLetters(FailedEvents[Letter, Id]):
         wanted = filter or DeadLetterFilter()
         return self.store.page(wanted, order="oldest", after=position, limit=limit, payloads=True).letters
 
-    # old_names.attach() wraps show(): old calls go to compat.dead_letters.show.
     def show(self, id: Id) -> Letter:
         """Return the dead letter with this ID. Raises ``DeadLetterError`` if there is none."""
         letter = self.store.find([id], payloads=True).get(id)
@@ -117,7 +115,6 @@ class DeadLetters(FailedEvents[Letter, Id]):
             raise DeadLetterError(f"{id} is {status}, not a dead letter")
         return letter
 
-    # old_names.attach() wraps replay(): old calls go to compat.dead_letters.move.
     def replay(
         self,
         which: Sequence[Id] | DeadLetterFilter,

@@ -25,7 +25,6 @@ from threading import get_ident
 from typing import Any
 
 from zzol_relay.base.background.loop_calls import OwnerLoop, require_loop
-from zzol_relay.base.early.lazy_adapters import with_old_names
 from zzol_relay.base.events.client_info import ClientInfo
 from zzol_relay.base.log import get_logger
 from zzol_relay.hub.auth.tokens import Grant
@@ -55,7 +54,6 @@ current_command: ContextVar[weakref.ref[asyncio.Task[Any]] | None] = ContextVar(
 """The task of the command that runs this code, or that started its task. Weak, because a task owns its context."""
 
 
-@with_old_names  # compat
 class Client:
     """A connection to the hub.
 

@@ -25,7 +25,6 @@ from zzol_relay.base.background.loops import LoopHealth, repeat
 from zzol_relay.base.background.stopping import shield_from_cancel_scopes
 from zzol_relay.base.background.tasks import end_tasks
 from zzol_relay.base.database.connections.errors import outage_text
-from zzol_relay.base.early.lazy_adapters import with_old_names
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError, ConfigurationError
 from zzol_relay.base.events.client_info import ClientInfo
 from zzol_relay.base.log import get_logger
@@ -77,7 +76,6 @@ from zzol_relay.subscriptions.subscription import Feed
 _log = get_logger("zzol_relay.hub")
 
 
-@with_old_names  # compat
 class Hub:
     """Serves WebSocket clients using the Centrifuge protocol. Create one with ``Relay.hub``.
 
@@ -105,7 +103,6 @@ class Hub:
             Requires the ``http_transports`` setting.
     """
 
-    # compat.old_names redirects the deprecated form Hub(max_buffered, on_drop) to compat.hub.methods.plain_rooms.
     def __init__(
         self,
         feeds: Sequence[Feed],
@@ -397,7 +394,6 @@ class Hub:
 
     # Web server integration
 
-    # compat.old_names redirects the deprecated form websocket_handler(play) to compat.hub.methods.websocket_handler.
     # It wraps this method on each instance.
     async def websocket_handler(self, websocket: ServerConnection) -> None:
         """Handle a connection from ``websockets.asyncio.server.serve``.
@@ -419,7 +415,6 @@ class Hub:
         """Keyword arguments for ``websockets.asyncio.server.serve``: limits, subprotocols and handshake checks."""
         return server_options(self.limits, self.admission, self._refused)
 
-    # compat.old_names redirects the deprecated form asgi(socket, play) to compat.hub.methods.asgi.
     async def asgi(self, socket: asgi.AsgiSocket, *, identify: Identify | None = None) -> None:
         """Serve a Starlette or FastAPI WebSocket.
 
@@ -452,7 +447,6 @@ class Hub:
         finally:
             await connection.finish()
 
-    # compat.old_names redirects the deprecated form serve(connection, play) to compat.hub.methods.serve.
     async def serve(
         self,
         connection: Connection,
@@ -577,7 +571,6 @@ class Hub:
         """
         return self._rooms.members(self._rules.channel(channel))
 
-    # compat.old_names redirects the deprecated form send(connection, message) to compat.hub.methods.send.
     def send(self, channel: str, data: Any, *, latest: str | None = None) -> None:
         """Send a publication to a channel's members on this server only.
 

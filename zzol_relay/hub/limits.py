@@ -6,11 +6,8 @@ A *strike* is a command that exceeds the rate limit and can't be explained by a 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
-from typing import Any, TypeVar
 
 from zzol_relay.base.config.parsing.values import read_limit
-from zzol_relay.base.early.lazy_adapters import with_old_names
 from zzol_relay.base.errors import ConfigurationError
 
 _MAX_BACKLOG_SECONDS = 15.0
@@ -19,42 +16,8 @@ _MAX_STALL_SECONDS = 30.0
 """How long commands may be delayed in the network. This covers a 15 s outage, which TCP backoff can double."""
 MIN_PROBE_INTERVAL_SECONDS = 0.25
 """The shortest interval between the regular pings that ``lag_seconds`` adds."""
-_OPTIONAL_PICKLE_FIELDS = {"messages_burst": None, "lag_seconds": 0.0}
-"""The fields that older pickles lack, with their defaults. Append new fields at the end."""
-
-T = TypeVar("T")
 
 
-def with_stable_pickles(cls: type[T]) -> type[T]:
-    """Keep pickles compatible across releases by storing ``_OPTIONAL_PICKLE_FIELDS`` last.
-
-    The pickled state is a list of values, so adding a field to ``Limits`` would otherwise shift a subclass's fields.
-    """
-    # Set these after @dataclass has run, because in some Python versions it overwrites the class's own definitions.
-    cls.__getstate__ = _get_state  # type: ignore[method-assign, assignment]
-    cls.__setstate__ = _set_state  # type: ignore[attr-defined]
-    return cls
-
-
-def _pickled_names(limits: Limits) -> list[str]:
-    others = [field.name for field in dataclasses.fields(limits) if field.name not in _OPTIONAL_PICKLE_FIELDS]
-    return [*others, *_OPTIONAL_PICKLE_FIELDS]
-
-
-def _get_state(limits: Limits) -> list[object]:
-    return [getattr(limits, name) for name in _pickled_names(limits)]
-
-
-def _set_state(limits: Limits, state: Sequence[object]) -> None:
-    for name, default in _OPTIONAL_PICKLE_FIELDS.items():
-        object.__setattr__(limits, name, default)
-    for name, value in zip(_pickled_names(limits), state, strict=False):
-        object.__setattr__(limits, name, value)
-
-
-# old_names.attach() wraps the constructor: old calls go to compat.hub.values.limits.
-@with_old_names  # compat
-@with_stable_pickles
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
     """Resource limits and timeouts for a hub. Durations are in seconds, and sizes are in bytes.
@@ -174,12 +137,6 @@ class Limits:
     While the hub sends such events to a WebSocket client, it then pings that client about four times per second. The
     client must answer every ping, as the official libraries do.
     """
-
-    def __init_subclass__(cls, **options: Any) -> None:
-        super(Limits, cls).__init_subclass__(**options)
-        # Copy these methods into the subclass, because dataclass(slots=True) overrides inherited ones.
-        for name in ("__getstate__", "__setstate__"):
-            setattr(cls, name, getattr(cls, name))
 
     def __post_init__(self) -> None:
         for field in dataclasses.fields(self):

@@ -4,11 +4,7 @@ Start reading at ``families``, which defines the metrics. ``samples`` computes t
 ``durations`` reads handler and callback timings, and ``collector`` exposes both to Prometheus.
 """
 
-from zzol_relay.base.early.lazy_adapters import add_arguments, add_names
 from zzol_relay.metrics.collector import Metrics
 from zzol_relay.metrics.families import BUCKETS, METRICS, Metric
 
 __all__ = ["BUCKETS", "METRICS", "Metric", "Metrics"]
-
-add_names(__name__, "metrics", Watched="Use Relay.")  # compat
-add_arguments(Metrics, "attach", "metrics.attach", when=lambda self, relay: not hasattr(relay, "paused"))  # compat

@@ -7,15 +7,13 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from datetime import UTC
 from typing import TYPE_CHECKING, Any
 
 from zzol_relay.app import Relay
 from zzol_relay.app.forks import register_for_fork_reset
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
-from zzol_relay.base.early.lazy_adapters import load
-from zzol_relay.base.early.old_settings import OLD_METRICS
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.telemetry import TelemetryEvent
@@ -55,9 +53,6 @@ class Metrics:
                 "metrics need prometheus-client: run pip install '.[metrics]' in a clone of zzol-relay"
             ) from None
         self._samples = Samples()
-        self._families: Callable[[Values, _Histograms], Iterator[Any]] = families_of
-        if OLD_METRICS in os.environ:  # compat
-            load("metrics.switch")(self, os.environ[OLD_METRICS])
         register_for_fork_reset(self._samples)
         self._relay: Relay | None = None
         self.registry = registry if registry is not None else REGISTRY
@@ -90,7 +85,7 @@ class Metrics:
 
     def describe(self) -> Iterator[Any]:
         """Return the metrics without values. prometheus-client calls this when the collector is registered."""
-        return self._families({}, {})
+        return families_of({}, {})
 
     def collect(self) -> Iterator[Any]:
         """Yield the metrics for one scrape, waiting at most two seconds for the database."""
@@ -99,7 +94,7 @@ class Metrics:
             values = {**self._samples.values, **read}
             measured = self._samples.histograms | durations_of(self._relay)
             histograms = {key: (each.buckets(), each.sum) for key, each in measured.items()}
-        yield from self._families(values, histograms)
+        yield from families_of(values, histograms)
 
     def _read(self, relay: Relay) -> Values:
         """Read the values that come directly from the relay rather than from telemetry events."""

@@ -138,10 +138,7 @@ class Samples:
     def count(self, event: telemetry.TelemetryEvent) -> None:
         """Update every metric that the telemetry event affects."""
         values = self.values
-        counted = (
-            self._counted.get(type(event)) or self._counted.get(type(event).__mro__[1]) or ()
-        )  # compat: subclasses
-        for name, kind, label_names, field in counted:
+        for name, kind, label_names, field in self._counted.get(type(event), ()):
             labels: Labels = ()
             for label in label_names:
                 # DirectPublished has no path field, so its path label defaults to "direct".

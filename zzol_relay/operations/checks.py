@@ -16,7 +16,6 @@ from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.row_status import UNPUBLISHED
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
-from zzol_relay.base.early.lazy_adapters import load
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.requirements.server_requirements import Check, not_checked
 from zzol_relay.operations.cautions import missing_worker, retention_mismatch
@@ -126,7 +125,9 @@ def check_old_shards(settings: Settings, *, report_incomplete: bool = False) -> 
     """Report unconverted shards from before release 0.1. With ``report_incomplete``, also report an incomplete scan."""
     search = early_shards(settings)
     if search.found:
-        return [load("conversion.left_behind.check")(settings, search.found)]  # compat
+        from zzol_relay.conversion import left_behind
+
+        return [left_behind.check(settings, search.found)]
     if search.incomplete_reason and report_incomplete:
         return not_checked(["old shards"], search.incomplete_reason, _SCAN_ADVICE)
     return []

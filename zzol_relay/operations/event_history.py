@@ -13,7 +13,6 @@ from zzol_relay.base.database.failed_attempts import RETRYING
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.events.entry_ids import added_at
 from zzol_relay.base.matched_texts import REPLAY_DECLINED
-from zzol_relay.base.pickling import unpickle_with_defaults
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter
 from zzol_relay.operations.sql.find_events import Delivered
@@ -94,7 +93,6 @@ class Step:
     other: OutboxRecord | DirectEvent | None = None
 
 
-@unpickle_with_defaults
 @dataclasses.dataclass(frozen=True, slots=True)
 class EventHistory:
     """Everything that is known about how an event was published and handled.

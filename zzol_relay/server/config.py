@@ -18,7 +18,6 @@ from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.consumers.webhooks.requests import Webhook
 from zzol_relay.hub import Backend, Limits, Tokens
 from zzol_relay.hub.backend.calls import check_backend
-from zzol_relay.hub.limits import with_stable_pickles
 from zzol_relay.hub.rules import HistorySize, Joins, Publishers, Rulebook, Rules, Subscribers
 from zzol_relay.hub.wire.origins import checked_origins
 from zzol_relay.outbox.recurring.schedule import Schedule, read_schedules
@@ -54,7 +53,6 @@ class ServedStream(Stream, frozen=True, kw_only=True):
             raise ConfigurationError(f"[streams.{self.name}]: {error}") from None
 
 
-@with_stable_pickles
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class ServerLimits(Limits):
     """The hub's limits plus the HTTP API's. The ``Limits`` base class validates both."""

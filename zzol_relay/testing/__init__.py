@@ -7,7 +7,6 @@ To read the code, begin with ``recorded`` and ``publishing``, on which ``consumi
 ``players`` serves your application, ``clock`` works around freezegun, and ``sql`` contains the queries.
 """
 
-from zzol_relay.base.early.lazy_adapters import add_arguments, add_names
 from zzol_relay.testing.consuming import run_consumers
 from zzol_relay.testing.publishing import publish_uncommitted_for_tests, run_relay_once, stream_entries
 from zzol_relay.testing.recorded import RecordedEvents, recorded_events
@@ -22,11 +21,3 @@ __all__ = [
     "run_relay_once",
     "stream_entries",
 ]
-
-add_names(__name__, "fake_broker", FakeBroker="Use zzol_relay.embedded.RedisServer.")  # compat
-add_arguments(  # compat
-    RecordedEvents,
-    "matching",
-    "events.matching",
-    when=lambda *args, **fields: not fields.keys().isdisjoint(("stream", "aggregate_type", "aggregate_id")),
-)

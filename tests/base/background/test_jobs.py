@@ -12,7 +12,7 @@ from apscheduler.triggers.cron import CronTrigger
 from tests.support.telemetry_recorder import TelemetryRecorder
 from zzol_relay.base import background
 from zzol_relay.base.background.jobs import DailyJob, Job, JobScheduler
-from zzol_relay.core.telemetry import LoopFailed, LoopSucceeded, TelemetryEvent
+from zzol_relay.telemetry import LoopFailed, LoopSucceeded, TelemetryEvent
 
 pytestmark = pytest.mark.quick
 

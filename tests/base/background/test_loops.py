@@ -11,7 +11,7 @@ from zzol_relay.base.background import loops
 from zzol_relay.base.background.loops import LoopHealth, repeat
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.log import get_logger
-from zzol_relay.core.telemetry import LoopFailed, LoopSucceeded
+from zzol_relay.telemetry import LoopFailed, LoopSucceeded
 
 pytestmark = pytest.mark.quick
 

@@ -8,8 +8,8 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 
 from tests.support.waiting import MAX_WAIT
 from zzol_relay.base.background.tasks import TaskSet, end_tasks, start_task, wait_for_event
-from zzol_relay.core.telemetry import TelemetryEvent
 from zzol_relay.direct.circuit_breaker import DirectCircuitBreaker
+from zzol_relay.telemetry import TelemetryEvent
 
 pytestmark = pytest.mark.quick
 

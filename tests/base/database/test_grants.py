@@ -32,7 +32,7 @@ from zzol_relay.base.database.connections.one_trip import in_one_trip
 from zzol_relay.base.database.migrate import head_revision
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.requirements.privileges import NEEDS, Role
-from zzol_relay.core.telemetry import ConsumerDeadLettered, DataLossDetected, DeadLettered, Restored
+from zzol_relay.telemetry import ConsumerDeadLettered, DataLossDetected, DeadLettered, Restored
 
 SERVERS = pytest.mark.parametrize(
     ("_database_kind", "redis_kind"),

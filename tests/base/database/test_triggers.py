@@ -11,7 +11,7 @@ from tests.support.procedures import call, connect, run
 from tests.support.streams import entries, outbox_rows, statuses
 from tests.support.waiting import until, wait_until
 from zzol_relay import Event, SequenceError, Stream, sql_api
-from zzol_relay.core.telemetry import LoopFailed
+from zzol_relay.telemetry import LoopFailed
 
 pytestmark = [ON_MARIADB_11_TOO, pytest.mark.usefixtures("relay_tables")]
 

@@ -12,7 +12,7 @@ from tests.support.losses import wait_until_seen
 from tests.support.streams import statuses
 from tests.support.waiting import until, wait_until
 from zzol_relay import BrokerError, Event, Stream, migrate
-from zzol_relay.core.telemetry import LoopFailed, ShardUnusable
+from zzol_relay.telemetry import LoopFailed, ShardUnusable
 
 ROOMS = [Stream(name="room", shards=2)]
 SHARD, SNAPSHOT = f"{key('A')}:shard", f"{key('A')}:projection:sum:1"

@@ -16,8 +16,8 @@ from tests.support.hub import serving
 from tests.support.streams import entries_in_order, statuses, values
 from tests.support.waiting import until, wait_until
 from zzol_relay import BrokerUnavailableError, Event, Stream
-from zzol_relay.core.telemetry import Published
 from zzol_relay.embedded import RedisServer
+from zzol_relay.telemetry import Published
 
 
 class Service:

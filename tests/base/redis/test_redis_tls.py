@@ -22,8 +22,8 @@ from tests.support.waiting import MAX_WAIT, until
 from zzol_relay import BrokerUnavailableError, ConfigurationError, Event, Relay
 from zzol_relay.base.errors import EmbeddedServiceError
 from zzol_relay.base.redis.connections.async_client import AsyncClient
-from zzol_relay.core.telemetry import CircuitChanged
 from zzol_relay.embedded import RedisServer, free_port
+from zzol_relay.telemetry import CircuitChanged
 
 pytestmark = pytest.mark.main_path
 

@@ -11,8 +11,8 @@ from websockets.asyncio.server import serve
 
 from tests.support.waiting import until
 from zzol_relay import Relay, Settings, Stream, TelemetryEvent
-from zzol_relay.core.telemetry import HubClosed
 from zzol_relay.hub import Limits, RefusedError, Snapshot, Tokens
+from zzol_relay.telemetry import HubClosed
 
 SECRET = "a secret of the tests, with enough characters"
 TOKENS = Tokens({"tests": SECRET}, subscriptions=True)

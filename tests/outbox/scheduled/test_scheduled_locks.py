@@ -15,8 +15,8 @@ from tests.support.procedures import connect, run
 from tests.support.streams import outbox_rows, values
 from tests.support.waiting import wait_until
 from zzol_relay import Event
-from zzol_relay.core.telemetry import LoopFailed
 from zzol_relay.outbox.scheduled.sql.store import ScheduledStore
+from zzol_relay.telemetry import LoopFailed
 
 pytestmark = ON_MARIADB_11_TOO
 

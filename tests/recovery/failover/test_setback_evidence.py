@@ -14,8 +14,8 @@ from tests.support.streams import statuses
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter, Stream
 from zzol_relay.consumers.sql.bookmarks import BookmarkStore
-from zzol_relay.core.telemetry import DataLossDetected
 from zzol_relay.recovery.failover.redis.shards import SetbackShards
+from zzol_relay.telemetry import DataLossDetected
 
 pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("relay_tables")]
 

@@ -22,9 +22,9 @@ from zzol_relay import DeadLetterFilter, Event, Stream, stream_keys
 from zzol_relay.base.deployment.sql.durable_streams import DurableStore
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.redis.keys import key_among
-from zzol_relay.core.telemetry import DataLossDetected
 from zzol_relay.recovery.failover.redis.shards import SetbackShards
 from zzol_relay.recovery.failover.sql.undone import UndoneStore
+from zzol_relay.telemetry import DataLossDetected
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

@@ -12,10 +12,10 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import KEY, execute, record
 from tests.support.waiting import until
 from zzol_relay import Event, Stream, stream_keys
-from zzol_relay.core.telemetry import DataLossDetected, EntriesMissed, LoopFailed
 from zzol_relay.projections import projection, shard
 from zzol_relay.subscriptions import seen_events
 from zzol_relay.subscriptions.redis import reader as live_reader
+from zzol_relay.telemetry import DataLossDetected, EntriesMissed, LoopFailed
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 

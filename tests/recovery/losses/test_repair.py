@@ -12,8 +12,8 @@ from tests.support.restorable_redis import restorable_redis
 from tests.support.streams import entries, entries_in_order, statuses
 from tests.support.waiting import wait_until
 from zzol_relay import Relay, Stream
-from zzol_relay.core.telemetry import DataLossDetected, Published, Restored
 from zzol_relay.recovery.losses.redis.verification import Verifier
+from zzol_relay.telemetry import DataLossDetected, Published, Restored
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 

@@ -16,8 +16,8 @@ from tests.support.room_history import by_room, remember
 from tests.support.sentinel import relaxed_sentinel
 from tests.support.waiting import until, wait_until
 from zzol_relay import Event, Stream
-from zzol_relay.core.telemetry import Restored
 from zzol_relay.embedded import RedisServer
+from zzol_relay.telemetry import Restored
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 

@@ -23,8 +23,6 @@ from msgspec import Meta
 
 from zzol_relay.base.config.parsing.key_forms import unwrapped
 from zzol_relay.base.config.parsing.values import read, suggestion, text_of
-from zzol_relay.base.early.lazy_adapters import add_members, load
-from zzol_relay.base.early.old_settings import OLD_METRICS, OLD_ROOMS, OLD_SETTINGS
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting.masking import mask_value
@@ -184,12 +182,7 @@ def by_name(streams: Iterable[Stream]) -> dict[str, Stream]:
     return named
 
 
-class _WithOldNames(msgspec.StructMeta):  # compat: a Struct cannot have a constructor of its own
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        return super().__call__(*args, **_with_current_names(kwargs))
-
-
-class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, metaclass=_WithOldNames):
+class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A relay's settings. Durations are numbers of seconds, or strings with a unit: ``"500ms"``, ``"10m"``."""
 
     database_url: str = ""
@@ -471,7 +464,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                     extra={"used": variable, "ignored": given[name][0]},
                 )
             given[name] = (f"{name} ({variable})", _value(name, variable, value))
-        for name, argument in _with_current_names(arguments).items():
+        for name, argument in arguments.items():
             _check_name(name, known, name)
             given[name] = (name, argument)
         kinds = _type_hints(cls)
@@ -491,9 +484,6 @@ SECRETS = frozenset(name for name in Settings.__struct_fields__ if Settings.__an
 """The names of settings whose values are never shown."""
 
 
-add_members(Settings, "settings.OldSettings", **OLD_SETTINGS)  # compat
-
-
 def value_sources(environ: Mapping[str, str], given: Iterable[str] = ()) -> dict[str, str]:
     """Map each setting to the source of its value.
 
@@ -509,10 +499,6 @@ def value_sources(environ: Mapping[str, str], given: Iterable[str] = ()) -> dict
 def server_variables(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the ``zzol-relay serve`` variables that aren't settings, keyed like ``port`` for ``ZZOL_PORT``."""
     return {name: _value(name, *rest) for name, *rest in _relay_variables(environ) if name in _SERVER_VARIABLES}
-
-
-def _with_current_names(arguments: dict[str, Any]) -> dict[str, Any]:
-    return load("settings.arguments")(arguments) if OLD_SETTINGS.keys() & arguments else arguments  # compat
 
 
 @functools.cache
@@ -551,12 +537,8 @@ def _relay_variables(environ: Mapping[str, str]) -> Iterator[tuple[str, str, str
             name = variable[len(ENV_PREFIX) :].lower()
             if name not in known:
                 name = name.removesuffix("_file")
-            if name in OLD_SETTINGS:  # compat
-                if current_name := load("settings.variable")(name, variable, environ):
-                    yield current_name, variable, value
-            elif variable not in (OLD_METRICS, OLD_ROOMS):
-                _check_name(name, known, variable)
-                yield name, variable, value
+            _check_name(name, known, variable)
+            yield name, variable, value
 
 
 def _is_file(name: str, variable: str) -> bool:

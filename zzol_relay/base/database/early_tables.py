@@ -1,4 +1,4 @@
-"""Detects pre-release tables, which ``zzol_relay.compat.conversion`` converts to the current schema.
+"""Detects pre-release tables, which ``zzol_relay.conversion`` converts to the current schema.
 
 The pre-release used the same revision numbers as the current migrations, so only the columns tell the schemas apart.
 """

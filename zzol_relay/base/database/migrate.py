@@ -108,7 +108,7 @@ def _upgrade(
     warn_if_async(progress=progress)
     revision = _read_revision(connection, settings)
     if revision == EARLY:
-        from zzol_relay.compat.conversion.steps import convert  # compat
+        from zzol_relay.conversion.steps import convert
 
         convert(connection, settings, progress, empty_redis=empty_redis)
     pending = _pending(revision, to)
@@ -120,7 +120,7 @@ def _upgrade(
 
 
 def _pending(revision: str | None, to: str = "head") -> tuple[str, ...]:
-    if revision == EARLY:  # compat
+    if revision == EARLY:
         return (f"conversion of {EARLY}", *_pending(None, to))
     known = _revisions()
     if revision is not None and revision not in known:
@@ -140,7 +140,7 @@ def _revisions() -> tuple[str, ...]:
 def _read_revision(connection: Connection, settings: Settings) -> str | None:
     from alembic.migration import MigrationContext
 
-    if has_early_tables(connection, settings.table_prefix, settings.schema):  # compat
+    if has_early_tables(connection, settings.table_prefix, settings.schema):
         return EARLY
     if connection.dialect.name != "sqlite" and not (settings.schema or connection.dialect.default_schema_name):
         raise ConfigurationError(

@@ -44,7 +44,6 @@ _FIRST_TIME = datetime(1000, 1, 1, tzinfo=UTC)
 _LAST_TIME = datetime.max.replace(tzinfo=UTC)
 
 
-# old_names.attach() wraps the constructor to route legacy calls to compat.events.make_event.
 @dataclasses.dataclass(frozen=True, slots=True)
 class Event:
     """An immutable record of something that happened.

@@ -9,7 +9,6 @@ from datetime import datetime
 from types import GenericAlias
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from zzol_relay.base.early.lazy_adapters import load
 from zzol_relay.base.errors import InvalidEventError
 from zzol_relay.base.events.class_values import keep_class_values
 from zzol_relay.base.events.data import decode_data
@@ -45,7 +44,6 @@ else:
                 cls.__parameters__ = GenericAlias(cls, bases).__parameters__
 
 
-# old_names.attach() wraps the constructor to route legacy calls to compat.events.make_event.
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class InboundEvent(Event, Generic[Data]):
     """An event that was read from a stream.
@@ -106,7 +104,11 @@ def decode_event(stream: str, entry_id: str, fields: Mapping[str, bytes], delive
         if event.stream != stream:
             raise InvalidEventError("channel", f"{event.channel!r} is not in this stream")
     except (ValueError, InvalidEventError) as error:
-        if "partitionkey" in fields and (today := load("conversion.old_entries.as_today")(stream, fields)):  # compat
-            return decode_event(stream, entry_id, today, deliveries)
+        if "partitionkey" in fields:
+            # Only entries in stored format 1 have this field.
+            from zzol_relay.conversion.old_entries import as_today
+
+            if converted := as_today(stream, fields):
+                return decode_event(stream, entry_id, converted, deliveries)
         raise InvalidEventError("entry", f"{entry_id} of {stream} is not an event: {error}") from None
     return event

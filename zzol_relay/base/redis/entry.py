@@ -120,7 +120,6 @@ class Entry:
         """
         return self._by_name.get(b"id") or hash(tuple(self._by_name.items()))
 
-    # old_names.attach() wraps this method to route legacy calls to compat.events.reply.
     def reply(self, type: str, data: Any = None, **changes: Any) -> Event:
         """Create an event that replies to this one. See ``Event.reply``.
 

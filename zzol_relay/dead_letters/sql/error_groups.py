@@ -21,7 +21,6 @@ from typing import Any
 from sqlalchemy import ColumnElement, Connection, Row, Select, Table, case, func, literal, literal_column, select
 
 from zzol_relay.base.database.dialect import VARYING, error_group
-from zzol_relay.base.pickling import unpickle_with_defaults
 from zzol_relay.base.reporting.error_report import HIDDEN
 
 FIRST_KEYLESS_ID = 2**32
@@ -30,7 +29,6 @@ _MARKER = "\x1f"
 _MARKER_AS_WORD = f"(?<![A-Za-z0-9{_MARKER}]){_MARKER}(?![A-Za-z0-9{_MARKER}])"
 
 
-@unpickle_with_defaults
 @dataclasses.dataclass(frozen=True, slots=True)
 class ErrorGroup:
     """Failed events whose errors are identical apart from numbers, IDs, and the event's channel or key.

@@ -77,7 +77,6 @@ Letter = TypeVar("Letter")
 Id = TypeVar("Id", uuid.UUID, int)
 
 
-# old_names.attach() wraps the constructor: old calls go to compat.filters.make_filter.
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class DeadLetterFilter:
     """Selects the dead letters, retries or undone events that match every field you set.
@@ -726,7 +725,6 @@ class FailureList(Generic[Letter, Id]):
             return or_(and_(key == position.key, id > position.id), key > position.key)
         return or_(and_(key == position.key, id < position.id), key < position.key)
 
-    # old_names.attach() wraps _matching(): old calls go to compat.filters.matching.
     def _matching(self, wanted: DeadLetterFilter) -> list[ColumnElement[bool]]:
         """Return the filter's conditions that can't use an index."""
         c = self._t.c

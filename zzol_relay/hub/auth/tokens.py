@@ -23,7 +23,6 @@ import jwt
 import msgspec
 
 from zzol_relay.base.config.parsing.key_forms import key_forms
-from zzol_relay.base.early.lazy_adapters import load, with_old_names
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.pydantic_models import encode_model
 from zzol_relay.base.log import Once, get_logger
@@ -74,8 +73,6 @@ class _NotValidYetError(TokenError):
     """The token's ``nbf`` claim is in the future."""
 
 
-# old_names.attach() wraps the constructor to route legacy calls to compat.hub.tokens.grant.
-@with_old_names  # compat
 @dataclasses.dataclass(frozen=True, slots=True)
 class Grant:
     """The claims of a valid token.
@@ -144,7 +141,6 @@ class _Claims(msgspec.Struct):
     client: Any = None
     channels: Any = None
     subs: Any = None
-    room: Any = None  # compat
 
     @property
     def expires(self) -> float:
@@ -205,7 +201,6 @@ class _ClaimsEncoder(json.JSONEncoder):
         return encode_model(o)
 
 
-@with_old_names  # compat
 class Tokens:
     """Issues and verifies client tokens.
 
@@ -234,7 +229,6 @@ class Tokens:
         ConfigurationError: A key is unusable, or neither a key nor a ``jwks_url`` was given.
     """
 
-    # old_names.attach() wraps the constructor to route legacy calls to compat.hub.tokens.tokens.
     def __init__(
         self,
         keys: Mapping[str, str | bytes],
@@ -261,7 +255,6 @@ class Tokens:
         self._key_set = KeySet(jwks_url) if jwks_url else None
         self._audience_warning = Once()
 
-    # old_names.attach() wraps issue() to route legacy calls to compat.hub.tokens.issue.
     def issue(
         self,
         user: str,
@@ -338,8 +331,6 @@ class Tokens:
         if claims.nbf is not None and claims.nbf > now + self._leeway:
             raise _NotValidYetError("the token is not valid yet (nbf)")
         grant = claims.grant(self._subscriptions)
-        if claims.room is not None:
-            grant = load("hub.tokens.with_room")(self, token, claims, grant)  # compat
         if claims.aud and not self._audience:
             self._warn_of_audience(claims.aud)
         return grant
@@ -505,8 +496,6 @@ class ClientAuthenticator:
             raise TokenError("the token is for a subscription, not for a connection")
         if user not in (None, grant.user):
             raise TokenError("the token is for another user")
-        if hasattr(grant.allow, "room"):
-            grant = load("hub.tokens.in_stream")(grant, self)  # compat
         return grant
 
     def subscription(self, token: str | None, channel: str, user: str, client_id: str) -> Grant | None:

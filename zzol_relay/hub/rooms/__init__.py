@@ -35,7 +35,6 @@ Reasons for ``recovered: false``
 --------------------------------
 
 The reason is a single word, stored in ``Start.how`` and exported as the ``how`` label of ``zzol_hub_subscribed_total``.
-Only clients that use the old protocol see it, in the ``attached`` message built by ``compat.hub.attachments``.
 
 - For ordinary streams, ``recovery.missed_since`` returns ``epoch``, ``invalid``, ``trimmed`` or ``far``. It also
   propagates the ``Verdict`` from ``hub/redis/history.py`` (``trimmed``, ``future`` or ``far``) and the result of
@@ -62,8 +61,8 @@ To add a reason:
    ``docs/reference/settings.md`` as described in ``CONTRIBUTING.md``.
 6. Add a test to ``tests/hub/test_recovery.py`` or ``tests/hub/test_durable.py``.
 
-The reasons aren't listed anywhere else. Snapshots, error 112 for ``getState``, the metric and ``compat`` all handle a
-new reason automatically. Two existing reasons have side effects: ``far`` is cached in ``StreamRoom.too_far``, and
+The reasons aren't listed anywhere else. Snapshots, error 112 for ``getState`` and the metric all handle a new reason
+automatically. Two existing reasons have side effects: ``far`` is cached in ``StreamRoom.too_far``, and
 ``epoch`` makes ``StreamRoom._first_state`` include repaired events.
 
 Apart from the case in step 2, a new reason can't cause a gap, because the client is told that recovery failed. However,

@@ -7,8 +7,6 @@ import enum
 import re
 from typing import Any
 
-from zzol_relay.base.early.lazy_adapters import with_old_names
-
 _ENTRY_ID = re.compile(r"[0-9]{1,20}-[0-9]{1,20}")
 
 
@@ -21,8 +19,6 @@ class _Sequence(enum.IntEnum):
         return str(self.value)
 
 
-# old_names.attach() wraps the constructor: old calls go to compat.hub.values.snapshot.
-@with_old_names  # compat
 @dataclasses.dataclass(frozen=True, slots=True)
 class Snapshot:
     """A room's state, sent to a client that can't recover the events it missed.

@@ -45,8 +45,6 @@ class BoundedServerConnection(ServerConnection):
     This class also limits the total handshake size, and logs when the library enforces one of its own limits.
     """
 
-    flood_code: int = CloseCode.FLOOD  # compat
-
     def __init__(
         self,
         protocol: ServerProtocol,
@@ -149,6 +147,6 @@ class BoundedServerConnection(ServerConnection):
         self._flooded = True
         self._refused("frames")
         if self.protocol.state is OPEN:
-            self.protocol.send_close(self.flood_code, "far too many frames")
+            self.protocol.send_close(CloseCode.FLOOD, "far too many frames")
             self.send_data()
         self.loop.call_later(_FLOOD_CLOSE_TIMEOUT_SECONDS, self.transport.abort)

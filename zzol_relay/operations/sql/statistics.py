@@ -22,7 +22,6 @@ from zzol_relay.base.database.row_status import SETTLED, UNPUBLISHED, Status
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.deployment.sql.heartbeat import RedisRole
 from zzol_relay.base.deployment.sql.instances import Instance, read_instances
-from zzol_relay.base.pickling import unpickle_with_defaults
 from zzol_relay.cleanup.pace import Load, pace_in
 from zzol_relay.operations.sql.replay_activity import is_replaying, read_outbox_replay_age, read_replay_ages
 from zzol_relay.operations.sql.undone import UNDONE
@@ -39,7 +38,6 @@ MAX_BLOCK_CHECKS = 200
 """The maximum number of rows to compare with the adjacent event in their channel when looking for blocked channels."""
 
 
-@unpickle_with_defaults
 @dataclasses.dataclass(frozen=True, slots=True)
 class Backlog:
     """Event counts and waiting times for the whole deployment. Ages are in seconds, measured by the database's clock.

@@ -195,7 +195,7 @@ class Database:
             except SQLAlchemyError as error:
                 if is_denied(error):
                     self._replace_connections()
-                if (is_missing_table(error) or is_missing_column(error)) and self._is_early():  # compat
+                if (is_missing_table(error) or is_missing_column(error)) and self._is_early():
                     raise SchemaError(CONVERT_FIRST) from error
                 if is_missing_table(error):
                     raise self.not_migrated() from error
