@@ -45,21 +45,18 @@ from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.base.telemetry import Observer, TelemetryEvent
-from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter
+from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
 from zzol_relay.consumers.state_machine import StateMachine
-from zzol_relay.dead_letters.sql.error_groups import ErrorGroup
-from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter
-from zzol_relay.hub.sql.positions import Position
+from zzol_relay.dead_letters.filters import DeadLetterFilter, ErrorGroup
+from zzol_relay.hub.position import Position
 from zzol_relay.migrations import migrate
 from zzol_relay.operations.diagnosis import Finding
 from zzol_relay.operations.event_history import DirectEvent, EventHistory
 from zzol_relay.operations.process_health import Health, RelayStatus
 from zzol_relay.operations.republish import Republished
-from zzol_relay.operations.sql.retries import Retry
-from zzol_relay.operations.sql.statistics import Backlog
-from zzol_relay.operations.sql.undone import UndoneEvent
+from zzol_relay.operations.results import Backlog, Retry, UndoneEvent
 from zzol_relay.outbox import sessions as _sessions  # noqa: F401 - adds listeners, which cannot wait for a Relay
-from zzol_relay.outbox.sql.writer import OutboxRecord
+from zzol_relay.outbox.records import OutboxRecord
 from zzol_relay.subscriptions.shard import SubscriptionState
 from zzol_relay.subscriptions.subscription import Listener, Subscription
 from zzol_relay.version import __version__

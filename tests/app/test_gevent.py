@@ -205,7 +205,7 @@ monkey.patch_all()
 
 import os, threading
 from zzol_relay import Relay
-from zzol_relay.operations import history_writer
+from zzol_relay.operations.statistics import history_writer
 
 history_writer._SAMPLE_SECONDS = 0.01
 relay = Relay(os.environ["DATABASE_URL"], redis_url=os.environ["REDIS_URL"])

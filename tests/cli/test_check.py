@@ -18,7 +18,7 @@ from tests.support.outbox import column, execute
 from zzol_relay import BrokerUnavailableError, migrate
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.embedded import DatabaseServer, RedisServer, free_port
-from zzol_relay.operations.neighbours import Neighbours
+from zzol_relay.operations.diagnosis.neighbours import Neighbours
 from zzol_relay.operations.redis.diagnostics import Inspector
 
 

@@ -16,7 +16,7 @@ from tests.support.requirements import skip_or_fail
 from zzol_relay import Settings, Stream, migrate
 from zzol_relay.base.effective_settings.rules import explicit_values
 from zzol_relay.base.requirements.server_requirements import evaluate_database
-from zzol_relay.operations.cautions import missing_worker, retention_mismatch
+from zzol_relay.operations.diagnosis.cautions import missing_worker, retention_mismatch
 from zzol_relay.operations.redis.diagnostics import RedisState, ShardInfo
 
 DAY = 86400.0

@@ -17,7 +17,7 @@ from zzol_relay.dashboard.live import Live, TooManyViewers
 from zzol_relay.dashboard.login import local_path
 from zzol_relay.dashboard.origins import check_csrf
 from zzol_relay.dashboard.rate_limit import LoginLimiter, network_of
-from zzol_relay.operations.last_hour import LastHour
+from zzol_relay.operations.statistics.last_hour import LastHour
 
 
 def test_a_chart_tells_a_quiet_minute_from_an_unknown_one():

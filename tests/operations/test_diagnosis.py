@@ -8,7 +8,7 @@ from tests.support.diagnosis import findings, instance, lag, overview
 from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.base.reporting.observers import AGE_BOUNDS, Counters
 from zzol_relay.operations.redis.diagnostics import RedisState
-from zzol_relay.operations.trends import Trends, quantile
+from zzol_relay.operations.statistics.trends import Trends, quantile
 from zzol_relay.recovery.losses.sql.reports import DataLoss, Repaired
 from zzol_relay.telemetry import Published
 

@@ -20,7 +20,7 @@ from zzol_relay.base.redis.info import GroupLag
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.hub import Rules
 from zzol_relay.operations.compared_settings import reported_settings
-from zzol_relay.operations.disagreements import deployment_settings
+from zzol_relay.operations.diagnosis.disagreements import deployment_settings
 from zzol_relay.operations.redis.diagnostics import RedisState, ShardInfo
 
 DAY = 86400.0

@@ -16,9 +16,9 @@ from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter, Stream
 from zzol_relay.base.background.supervisor import Supervisor
 from zzol_relay.base.reporting.history_counts import OUTBOX, Counts
-from zzol_relay.operations.history import OTHER, Period, read_history
-from zzol_relay.operations.history_writer import HistoryWriter
 from zzol_relay.operations.sql.history import KEPT_HOURS, HistoryStore
+from zzol_relay.operations.statistics.history import OTHER, Period, read_history
+from zzol_relay.operations.statistics.history_writer import HistoryWriter
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 
@@ -208,7 +208,9 @@ def test_a_successful_replay_counts_as_a_handled_event(engine, make_relay, datab
 def test_a_writer_that_survives_a_fork_writes_nothing(monkeypatch):
     """Under gevent, the parent's thread goes on in the child, which has its own writer."""
     pids = iter([1])
-    monkeypatch.setattr("zzol_relay.operations.history_writer.os", SimpleNamespace(getpid=lambda: next(pids, 2)))
+    monkeypatch.setattr(
+        "zzol_relay.operations.statistics.history_writer.os", SimpleNamespace(getpid=lambda: next(pids, 2))
+    )
     reads = []
     writer = HistoryWriter(None, lambda: reads.append(1) or {}, Supervisor())
     writer.start()

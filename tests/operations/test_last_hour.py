@@ -10,9 +10,9 @@ from zzol_relay.base import telemetry
 from zzol_relay.base.database.dialect import from_now
 from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
 from zzol_relay.base.reporting import observers
-from zzol_relay.operations.last_hour import last_hour
 from zzol_relay.operations.sql import last_hour as reading
 from zzol_relay.operations.sql.last_hour import HourRows, WaitSpan, read_last_hour
+from zzol_relay.operations.statistics.last_hour import last_hour
 
 NO_DEAD_LETTERS = [0] * 60
 

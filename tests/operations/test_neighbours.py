@@ -108,7 +108,7 @@ def test_procedures_with_other_keys_are_fine(options, engine, staging, make_rela
 
 def test_plain_workers_are_told_of_the_streams_that_they_publish_to(engine, sqlite_engine, make_relay, monkeypatch):
     """The relays that record are never started, so they announce nothing."""
-    monkeypatch.setattr("zzol_relay.operations.neighbours._ANNOUNCE_INTERVAL_SECONDS", 0.0)
+    monkeypatch.setattr("zzol_relay.operations.diagnosis.neighbours._ANNOUNCE_INTERVAL_SECONDS", 0.0)
     for each, room in ((engine, "A"), (sqlite_engine, "B")):
         record(make_relay(each, start=False, mode="polling"), each, room)
     workers = [started(make_relay(each, streams=())) for each in (engine, sqlite_engine)]

@@ -46,7 +46,7 @@ def wait_for_both(relay):
 @pytest.fixture
 def west_engine(sqlite_engine, monkeypatch):
     # Of two entries that are written at the same moment, one comes with the next announcement.
-    monkeypatch.setattr("zzol_relay.operations.neighbours._ANNOUNCE_INTERVAL_SECONDS", 0.0)
+    monkeypatch.setattr("zzol_relay.operations.diagnosis.neighbours._ANNOUNCE_INTERVAL_SECONDS", 0.0)
     return sqlite_engine
 
 

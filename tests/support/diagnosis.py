@@ -11,8 +11,9 @@ from zzol_relay.base.requirements.server_requirements import DatabaseFacts
 from zzol_relay.operations.diagnosis import Finding
 from zzol_relay.operations.diagnosis.report import diagnose
 from zzol_relay.operations.redis.diagnostics import RedisState, ShardInfo
+from zzol_relay.operations.results import Backlog
 from zzol_relay.operations.sample import PublishStats, Sample
-from zzol_relay.operations.sql.statistics import Backlog, Overview
+from zzol_relay.operations.sql.statistics import Overview
 
 DATABASE = DatabaseFacts(
     version="8.0.36", isolation="READ-COMMITTED", log_bin=True, binlog_format="ROW", flush_at_commit="1",

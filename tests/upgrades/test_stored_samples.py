@@ -15,8 +15,8 @@ from tests.support.releases import check_out
 from tests.support.waiting import wait_until
 from zzol_relay import Stream, migrate
 from zzol_relay.app.internals import process_of
-from zzol_relay.operations.history import Period, read_history
 from zzol_relay.operations.sql.history import HistoryStore
+from zzol_relay.operations.statistics.history import Period, read_history
 from zzol_relay.outbox.recurring.sql.store import RecurringStore
 
 pytestmark = [pytest.mark.upgrades, ON_ONE_DATABASE]

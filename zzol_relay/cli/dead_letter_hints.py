@@ -15,9 +15,10 @@ from sqlalchemy.exc import SQLAlchemyError
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
 from zzol_relay.cli.output import print_note
-from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter
+from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
+from zzol_relay.dead_letters.filters import DeadLetterFilter
 from zzol_relay.dead_letters.sql.consumer_list import ConsumerDeadLetterStore
-from zzol_relay.dead_letters.sql.failure_list import MAX_REPLAYS, DeadLetterFilter
+from zzol_relay.dead_letters.sql.failure_list import MAX_REPLAYS
 from zzol_relay.dead_letters.sql.outbox_list import OutboxDeadLetterStore
 
 _MAX_COUNTED_ROWS = 10_000

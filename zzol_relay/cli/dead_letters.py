@@ -53,12 +53,13 @@ from zzol_relay.cli.output import (
 )
 from zzol_relay.cli.pending_replays import Pending, WithoutPending, discard_pending, suggest_pending
 from zzol_relay.cli.replay_wait import ReplayWaiter, Wait
-from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter
-from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, freeze
+from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
+from zzol_relay.dead_letters.filters import DeadLetterFilter
+from zzol_relay.dead_letters.sql.failure_list import freeze
 from zzol_relay.dead_letters.sql.resolved_list import LettersByStatus
 from zzol_relay.operations.filter_words import describe_filter
 from zzol_relay.operations.formatting import format_time, parse_time
-from zzol_relay.outbox.sql.writer import OutboxRecord
+from zzol_relay.outbox.records import OutboxRecord
 
 _ID = "The event ID of an outbox dead letter, or the row number (from 'list') of a consumer dead letter."
 

@@ -18,12 +18,12 @@ from zzol_relay.cli.context import Json, open_relay, options_of
 from zzol_relay.cli.dead_letter_hints import suggest_row_number
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_json, print_note, print_pairs, print_table, record_fields, undone_fields
-from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter
+from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
 from zzol_relay.dead_letters.sql.consumer_list import ConsumerDeadLetterStore
 from zzol_relay.operations.event_history import DirectEvent, EventHistory, reached_redis_at
 from zzol_relay.operations.formatting import format_duration, format_time, parse_event_id
 from zzol_relay.operations.sql.find_events import EventFinder
-from zzol_relay.outbox.sql.writer import OutboxRecord
+from zzol_relay.outbox.records import OutboxRecord
 
 
 def find(

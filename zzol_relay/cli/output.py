@@ -15,11 +15,11 @@ from typing import Any
 import orjson
 
 from zzol_relay.base.events.data import format_data
-from zzol_relay.dead_letters.sql.error_groups import ErrorGroup
+from zzol_relay.dead_letters.filters import ErrorGroup
 from zzol_relay.operations.event_history import DirectEvent
 from zzol_relay.operations.formatting import format_relative
-from zzol_relay.operations.sql.undone import UndoneEvent
-from zzol_relay.outbox.sql.writer import OutboxRecord
+from zzol_relay.operations.results import UndoneEvent
+from zzol_relay.outbox.records import OutboxRecord
 
 MAX_GROUPS = 20
 _UTC = orjson.OPT_NAIVE_UTC | orjson.OPT_UTC_Z

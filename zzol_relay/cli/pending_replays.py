@@ -15,7 +15,8 @@ from zzol_relay.cli.context import confirm
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_note, progress
 from zzol_relay.dead_letters.api import process_user
-from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, freeze
+from zzol_relay.dead_letters.filters import DeadLetterFilter
+from zzol_relay.dead_letters.sql.failure_list import freeze
 from zzol_relay.dead_letters.sql.pending_replays import PendingReplayStore
 from zzol_relay.operations.filter_words import describe_filter
 

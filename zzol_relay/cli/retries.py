@@ -13,7 +13,8 @@ from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.filters import InGroup, Limit, OfChannel, OfConsumer, OfType, WithError, warn_if_error_is_empty
 from zzol_relay.cli.output import MAX_GROUPS, print_groups, print_json, print_note, print_table
 from zzol_relay.cli.replay_wait import ReplayWaiter, Wait
-from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, freeze
+from zzol_relay.dead_letters.filters import DeadLetterFilter
+from zzol_relay.dead_letters.sql.failure_list import freeze
 from zzol_relay.operations.formatting import format_relative
 
 _DISCARD_HELP = (

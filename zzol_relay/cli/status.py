@@ -19,7 +19,7 @@ from zzol_relay.cli.first_steps import first_step
 from zzol_relay.cli.output import is_terminal, print_json, print_pairs, print_table
 from zzol_relay.operations.diagnosis import Finding, ProcessState, group_by_advice, is_well, process_state
 from zzol_relay.operations.formatting import format_duration, format_time
-from zzol_relay.operations.sql.statistics import Backlog
+from zzol_relay.operations.results import Backlog
 
 
 def status(

@@ -12,9 +12,10 @@ from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.filters import After, All, Count, Limit, OfChannel, OfType, Payload
 from zzol_relay.cli.output import print_json, print_json_line, print_pairs, print_table, progress, undone_fields
-from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, freeze
+from zzol_relay.dead_letters.filters import DeadLetterFilter
+from zzol_relay.dead_letters.sql.failure_list import freeze
 from zzol_relay.operations.formatting import format_time, parse_duration, parse_number
-from zzol_relay.operations.sql.undone import UndoneEvent
+from zzol_relay.operations.results import UndoneEvent
 
 app = typer.Typer(
     help="Manage sent events whose commits were lost.\n\n"

@@ -9,8 +9,8 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 from zzol_relay.operations.formatting import format_duration, format_rate
-from zzol_relay.operations.history import History
-from zzol_relay.operations.last_hour import LastHour, Minutes
+from zzol_relay.operations.statistics.history import History
+from zzol_relay.operations.statistics.last_hour import LastHour, Minutes
 
 _MIN_BAR_PERCENT = 2.0
 """Minimum bar height, so that small nonzero values stay visible."""

@@ -7,7 +7,7 @@ import dataclasses
 from zzol_relay.base.deployment.sql.heartbeat import Activity
 from zzol_relay.base.reporting.observers import AGE_BOUNDS
 from zzol_relay.operations.sample import Sample
-from zzol_relay.operations.trends import quantile
+from zzol_relay.operations.statistics.trends import quantile
 
 
 @dataclasses.dataclass(slots=True)

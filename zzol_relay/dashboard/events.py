@@ -17,11 +17,11 @@ from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.dead_letters.sql.consumer_list import ConsumerDeadLetterStore
-from zzol_relay.operations.disagreements import settings_among
+from zzol_relay.operations.diagnosis.disagreements import settings_among
 from zzol_relay.operations.filter_words import describe_filter, readable_time
 from zzol_relay.operations.find import Found
 from zzol_relay.operations.formatting import format_payload, parse_event_id, parse_number
-from zzol_relay.outbox.sql.writer import OutboxRecord
+from zzol_relay.outbox.records import OutboxRecord
 
 _PAGE_SIZE = 50
 _MAX_AUDIT_ENTRIES = 300

@@ -30,13 +30,13 @@ from zzol_relay.dashboard.jobs import Busy
 from zzol_relay.dashboard.messages import fold
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.dashboard.payloads import Payloads
+from zzol_relay.dead_letters.filters import DeadLetterFilter
 from zzol_relay.dead_letters.sql.error_causes import CauseSummary
 from zzol_relay.dead_letters.sql.error_groups import FIRST_KEYLESS_ID
 from zzol_relay.dead_letters.sql.failure_list import (
     MAX_REPLAYS,
     Action,
     CauseFilter,
-    DeadLetterFilter,
     ListCursor,
     Order,
     Page,
@@ -44,9 +44,9 @@ from zzol_relay.dead_letters.sql.failure_list import (
     freeze,
 )
 from zzol_relay.operations.diagnosis import is_silent
-from zzol_relay.operations.disagreements import deployment_settings
+from zzol_relay.operations.diagnosis.disagreements import deployment_settings
 from zzol_relay.operations.formatting import format_payload, parse_duration, parse_number, parse_time
-from zzol_relay.operations.sql.retries import Retry
+from zzol_relay.operations.results import Retry
 
 # The kinds of list. Each value is also the list's URL path.
 EVENTS = "dead-letters"

@@ -13,7 +13,7 @@ from zzol_relay.base.reporting.history_counts import OUTBOX, UNFINISHED
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.charts import format_hour, history_chart, time_axis
 from zzol_relay.dashboard.pages import Site
-from zzol_relay.operations.history import OTHER, CauseTotal, History, Period, start_of_hour
+from zzol_relay.operations.statistics.history import OTHER, CauseTotal, History, Period, start_of_hour
 
 _PERIODS = {"day": Period(24, 1), "week": Period(7 * 24, 1), "90d": Period(90, 24)}
 _MAX_CHARTED_CONSUMERS = 5

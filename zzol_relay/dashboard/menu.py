@@ -6,7 +6,8 @@ import dataclasses
 from typing import Any
 
 from zzol_relay.base.database.row_status import Status
-from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, FailureList
+from zzol_relay.dead_letters.filters import DeadLetterFilter
+from zzol_relay.dead_letters.sql.failure_list import FailureList
 from zzol_relay.operations.operator import OperatorTools
 from zzol_relay.operations.sample import Sample
 

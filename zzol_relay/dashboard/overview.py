@@ -22,8 +22,8 @@ from zzol_relay.dashboard.menu import DeadLetterCounts
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.hub.wire.asgi_server import ConnectionHandle
 from zzol_relay.operations.diagnosis import group_by_advice, is_well, process_state
+from zzol_relay.operations.diagnosis.disagreements import deployment_settings
 from zzol_relay.operations.diagnosis.report import diagnose
-from zzol_relay.operations.disagreements import deployment_settings
 from zzol_relay.operations.redis.diagnostics import ShardInfo
 from zzol_relay.operations.sample import Sample
 from zzol_relay.operations.sql.statistics import MAX_RETRIES

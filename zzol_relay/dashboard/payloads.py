@@ -15,7 +15,8 @@ from typing import Any
 
 import msgspec
 
-from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter, FailureList, ListCursor, Order
+from zzol_relay.dead_letters.filters import DeadLetterFilter
+from zzol_relay.dead_letters.sql.failure_list import FailureList, ListCursor, Order
 
 _PREVIEW_CHARACTERS = 160
 _MAX_SEARCHED_BYTES = 16 * 2**20

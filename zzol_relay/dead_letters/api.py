@@ -11,8 +11,8 @@ from typing import Generic, TypeVar
 from zzol_relay.base.background.callables import warn_if_async
 from zzol_relay.base.database.audit import AuditEntry, AuditStore
 from zzol_relay.base.errors import DeadLetterError
-from zzol_relay.dead_letters.sql.error_groups import ErrorGroup
-from zzol_relay.dead_letters.sql.failure_list import Action, DeadLetterFilter, FailureList
+from zzol_relay.dead_letters.filters import DeadLetterFilter, ErrorGroup
+from zzol_relay.dead_letters.sql.failure_list import Action, FailureList
 
 Letter = TypeVar("Letter")
 Id = TypeVar("Id", uuid.UUID, int)

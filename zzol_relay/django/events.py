@@ -31,7 +31,7 @@ from zzol_relay.django.private import in_tests
 from zzol_relay.django.relays import event_types, running_relay
 from zzol_relay.django.replicas import warn_of_replica_reads
 from zzol_relay.django.transactions import atomic_connection, join_transaction
-from zzol_relay.hub.sql.positions import Position
+from zzol_relay.hub.position import Position
 from zzol_relay.outbox.recorder import listed_events
 
 _publishers = ThreadPool("publish", 16)

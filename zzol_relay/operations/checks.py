@@ -18,7 +18,7 @@ from zzol_relay.base.database.row_status import UNPUBLISHED
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.requirements.server_requirements import Check, not_checked
-from zzol_relay.operations.cautions import missing_worker, retention_mismatch
+from zzol_relay.operations.diagnosis.cautions import missing_worker, retention_mismatch
 from zzol_relay.operations.diagnosis.report import diagnose
 from zzol_relay.operations.formatting import first_five, format_names
 from zzol_relay.operations.operator import DashboardTools, Operator

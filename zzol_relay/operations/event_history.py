@@ -14,12 +14,12 @@ from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.events.entry_ids import added_at
 from zzol_relay.base.matched_texts import REPLAY_DECLINED
 from zzol_relay.base.redis.entry import Entry
-from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter
+from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
+from zzol_relay.operations.results import Retry, UndoneEvent
 from zzol_relay.operations.sql.find_events import Delivered
-from zzol_relay.operations.sql.retries import Retry
-from zzol_relay.operations.sql.undone import UNDONE, UndoneEvent
+from zzol_relay.operations.sql.undone import UNDONE
+from zzol_relay.outbox.records import OutboxRecord
 from zzol_relay.outbox.sql.poller.parking import PARKED_UNTIL
-from zzol_relay.outbox.sql.writer import OutboxRecord
 
 Tone = Literal["", "good", "bad", "next"]
 

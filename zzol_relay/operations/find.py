@@ -20,11 +20,12 @@ from zzol_relay.base.events.event import validate_channel
 from zzol_relay.base.redis.keys import logical_stream
 from zzol_relay.operations.event_history import DirectEvent, EventHistory, as_sent, direct_event
 from zzol_relay.operations.redis.search_entries import search_entries
+from zzol_relay.operations.results import Retry
 from zzol_relay.operations.sql.find_events import SCAN_BATCH_ROWS, EventFinder
-from zzol_relay.operations.sql.retries import Retry, RetryStore
+from zzol_relay.operations.sql.retries import RetryStore
 from zzol_relay.operations.sql.undone import UNDONE, UndoneEventStore
+from zzol_relay.outbox.records import OutboxRecord
 from zzol_relay.outbox.redis.publisher import OutboxPublisher
-from zzol_relay.outbox.sql.writer import OutboxRecord
 from zzol_relay.recovery.losses.redis.verification import Verifier
 from zzol_relay.recovery.losses.shard_state import Witness
 

@@ -7,8 +7,9 @@ from collections.abc import Sequence
 
 from zzol_relay.base.log import get_logger
 from zzol_relay.dead_letters.api import FailedEvents, Progress
-from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter
-from zzol_relay.operations.sql.retries import Retry, RetryStore
+from zzol_relay.dead_letters.filters import DeadLetterFilter
+from zzol_relay.operations.results import Retry
+from zzol_relay.operations.sql.retries import RetryStore
 
 _log = get_logger("zzol_relay")
 

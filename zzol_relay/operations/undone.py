@@ -8,8 +8,9 @@ from collections.abc import Sequence
 from zzol_relay.base.database.audit import AuditStore
 from zzol_relay.base.errors import DeadLetterError
 from zzol_relay.dead_letters.api import FailedEvents, Progress
-from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter
-from zzol_relay.operations.sql.undone import UndoneEvent, UndoneEventStore
+from zzol_relay.dead_letters.filters import DeadLetterFilter
+from zzol_relay.operations.results import UndoneEvent
+from zzol_relay.operations.sql.undone import UndoneEventStore
 
 
 class UndoneEvents:

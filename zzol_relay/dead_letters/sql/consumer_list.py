@@ -13,8 +13,10 @@ from sqlalchemy import Row, select
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.row_status import Status
-from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter, to_dead_letter
-from zzol_relay.dead_letters.sql.failure_list import BATCH, Action, DeadLetterFilter, FailureList, ListSchema
+from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
+from zzol_relay.consumers.sql.dead_letter_queue import to_dead_letter
+from zzol_relay.dead_letters.filters import DeadLetterFilter
+from zzol_relay.dead_letters.sql.failure_list import BATCH, Action, FailureList, ListSchema
 
 
 class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):

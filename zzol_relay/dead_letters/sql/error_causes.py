@@ -15,7 +15,8 @@ from typing import Any
 
 from sqlalchemy import Connection, Row, String, Table, case, func, literal, select
 
-from zzol_relay.dead_letters.sql.error_groups import ErrorGroup, count_events, read_groups
+from zzol_relay.dead_letters.filters import ErrorGroup
+from zzol_relay.dead_letters.sql.error_groups import count_events, read_groups
 
 _MAX_GROUPS = 3
 _MAX_GROUPS_OF_ONLY_CAUSE = 8

@@ -11,45 +11,21 @@ location while the dead letter still exists.
 
 from __future__ import annotations
 
-import dataclasses
 import re
 from collections import Counter, defaultdict
 from collections.abc import Sequence
-from datetime import datetime
 from typing import Any
 
 from sqlalchemy import ColumnElement, Connection, Row, Select, Table, case, func, literal, literal_column, select
 
 from zzol_relay.base.database.dialect import VARYING, error_group
 from zzol_relay.base.reporting.error_report import HIDDEN
+from zzol_relay.dead_letters.filters import ErrorGroup
 
 FIRST_KEYLESS_ID = 2**32
 _UNUSED = literal("")
 _MARKER = "\x1f"
 _MARKER_AS_WORD = f"(?<![A-Za-z0-9{_MARKER}]){_MARKER}(?![A-Za-z0-9{_MARKER}])"
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class ErrorGroup:
-    """Failed events whose errors are identical apart from numbers, IDs, and the event's channel or key.
-
-    Attributes:
-        id: The group's ID. Use ``DeadLetterFilter(group=group.id)`` to select its events.
-        error: The error message. If the messages differ, their variable parts are shown as ``#``.
-        count: The number of events in the group.
-        first_seen: The time of the earliest failure, in UTC.
-        last_seen: The time of the latest failure, in UTC.
-        consumers: The consumers that failed on these events, most frequent first.
-        locations: The lines of your code that raised the error, most frequent first.
-    """
-
-    id: int
-    error: str
-    count: int
-    first_seen: datetime
-    last_seen: datetime
-    consumers: tuple[str, ...] = dataclasses.field(default=(), compare=False)
-    locations: tuple[str, ...] = dataclasses.field(default=(), compare=False)
 
 
 def in_group(table: Table, id: int) -> ColumnElement[bool]:

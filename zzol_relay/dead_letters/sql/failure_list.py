@@ -14,7 +14,7 @@ import sys
 import time
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from typing import Any, Generic, Literal, TypeVar
 
 from sqlalchemy import (
@@ -43,17 +43,11 @@ from zzol_relay.base.database.failed_attempts import RETRYING
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import in_stream
 from zzol_relay.base.errors import ConfigurationError, DeadLetterError
-from zzol_relay.base.events.event import validate_channel
 from zzol_relay.base.log import get_logger
+from zzol_relay.dead_letters.filters import DeadLetterFilter, ErrorGroup
 from zzol_relay.dead_letters.sql import row_ids
 from zzol_relay.dead_letters.sql.error_causes import CauseSummary, cause_id, describe_cause, read_causes
-from zzol_relay.dead_letters.sql.error_groups import (
-    ErrorGroup,
-    count_events,
-    in_group,
-    read_groups,
-    select_buckets,
-)
+from zzol_relay.dead_letters.sql.error_groups import count_events, in_group, read_groups, select_buckets
 
 _log = get_logger("zzol_relay")
 
@@ -75,54 +69,6 @@ Action = Literal["replay", "retry", "discard"]
 Order = Literal["newest", "oldest"]
 Letter = TypeVar("Letter")
 Id = TypeVar("Id", uuid.UUID, int)
-
-
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class DeadLetterFilter:
-    """Selects the dead letters, retries or undone events that match every field you set.
-
-    An empty filter selects everything. A dead letter's age is measured from its final failure, a retry's from its first
-    failure, and an undone event's from its discovery. Undone events have no error to filter by.
-
-    Raises ``InvalidEventError`` for an invalid channel, and ``ConfigurationError`` for a negative age.
-
-    Attributes:
-        channel: A single channel (``room:ABCD``) or a whole stream (``room``).
-        type: An event type.
-        error: A case-insensitive substring of the last error.
-        older_than: The minimum age, in seconds.
-        newer_than: The maximum age, in seconds.
-        consumer: A consumer name. Applies to ``relay.consumer_dead_letters`` and ``relay.retries``.
-        group: The ``id`` of an ``ErrorGroup``.
-        failed_before: Like ``older_than``, but given as a UTC time on the database's clock.
-    """
-
-    channel: str | None = None
-    type: str | None = None
-    error: str | None = None
-    older_than: float | None = None
-    newer_than: float | None = None
-    consumer: str | None = None
-    group: int | None = None
-    failed_before: datetime | None = None
-
-    def __post_init__(self) -> None:
-        if self.channel is not None:
-            validate_channel(self.channel)
-        for name in ("type", "consumer"):
-            if not (getattr(self, name) or "").isascii():
-                raise ConfigurationError(f"the {name} filter must contain only ASCII characters")
-        for name in ("older_than", "newer_than"):
-            value = getattr(self, name)
-            if value is not None and value < 0:
-                raise ConfigurationError(f"{name} ({value:g} s) is negative")
-        if isinstance(self.failed_before, datetime) and self.failed_before.utcoffset():
-            # The database drivers ignore the time zone.
-            object.__setattr__(self, "failed_before", self.failed_before.astimezone(UTC))
-
-    def given(self) -> dict[str, Any]:
-        """Return the fields that are set, as a dict."""
-        return {name: value for name, value in dataclasses.asdict(self).items() if value is not None}
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

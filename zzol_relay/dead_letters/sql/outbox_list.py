@@ -16,8 +16,9 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.tables import UNCLAIMED, Tables
 from zzol_relay.base.effective_settings.sql import on_dead_letter_in
 from zzol_relay.dead_letters.sql.failure_list import Action, FailureList, ListSchema
+from zzol_relay.outbox.records import OutboxRecord
 from zzol_relay.outbox.sql.poller.predecessor_query import make_successors_due
-from zzol_relay.outbox.sql.writer import OutboxRecord, to_record
+from zzol_relay.outbox.sql.writer import to_record
 
 
 class OutboxDeadLetterStore(FailureList[OutboxRecord, uuid.UUID]):

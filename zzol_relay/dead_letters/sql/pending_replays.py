@@ -15,7 +15,7 @@ from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.row_status import Status
-from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter
+from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
 from zzol_relay.dead_letters.sql.consumer_list import ConsumerDeadLetterStore
 from zzol_relay.dead_letters.sql.failure_list import Action
 

@@ -7,9 +7,9 @@ from datetime import UTC, datetime
 
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter
+from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
+from zzol_relay.dead_letters.filters import DeadLetterFilter
 from zzol_relay.dead_letters.sql.consumer_list import ConsumerDeadLetterStore
-from zzol_relay.dead_letters.sql.failure_list import DeadLetterFilter
 
 
 class _Rows(ConsumerDeadLetterStore):

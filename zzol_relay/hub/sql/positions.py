@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-from typing import NamedTuple
 from weakref import WeakSet
 
 from sqlalchemy import Connection, Executable, bindparam, select
@@ -20,22 +19,11 @@ from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.events.event import validate_channel
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.matched_texts import NOT_DURABLE
+from zzol_relay.hub.position import Position
 
 _log = get_logger("zzol_relay.hub")
 
 _warned: WeakSet[type[Session]] = WeakSet()
-
-
-class Position(NamedTuple):
-    """The position in a durable channel from which a client subscribes.
-
-    Attributes:
-        offset: The sequence number of the channel's last event, or 0 if it has no events yet.
-        epoch: The stream's epoch. An offset is only valid within its epoch.
-    """
-
-    offset: int
-    epoch: str
 
 
 def read_position(database: Database, target: Session | scoped_session[Session] | Connection, channel: str) -> Position:

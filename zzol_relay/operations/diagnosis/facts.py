@@ -9,9 +9,10 @@ from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.failed_attempts import Wait, WaitingEvent
 from zzol_relay.base.deployment.sql.heartbeat import Declared
 from zzol_relay.operations.diagnosis import is_silent
-from zzol_relay.operations.disagreements import deployment_settings
+from zzol_relay.operations.diagnosis.disagreements import deployment_settings
 from zzol_relay.operations.redis.diagnostics import RedisState
-from zzol_relay.operations.sql.statistics import Backlog, Overview
+from zzol_relay.operations.results import Backlog
+from zzol_relay.operations.sql.statistics import Overview
 
 if TYPE_CHECKING:
     from zzol_relay.operations.sample import Sample

@@ -16,9 +16,11 @@ from sqlalchemy import Row, func, or_, select
 
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.row_status import UNPUBLISHED
-from zzol_relay.consumers.sql.dead_letter_queue import ConsumerDeadLetter, to_dead_letter
+from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
+from zzol_relay.consumers.sql.dead_letter_queue import to_dead_letter
 from zzol_relay.operations.sql.statistics import CAP
-from zzol_relay.outbox.sql.writer import OutboxRecord, to_record
+from zzol_relay.outbox.records import OutboxRecord
+from zzol_relay.outbox.sql.writer import to_record
 
 SCAN_BATCH_ROWS = 10_000
 """The maximum number of rows that a search scans per query."""

@@ -6,7 +6,6 @@ newer release, or for an outage or a pause to end.
 
 from __future__ import annotations
 
-import dataclasses
 import uuid
 from collections.abc import Sequence
 from datetime import datetime
@@ -27,54 +26,11 @@ from zzol_relay.base.database.failed_attempts import (
 )
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 from zzol_relay.base.effective_settings.sql import on_dead_letter_in
-from zzol_relay.dead_letters.sql.failure_list import Action, DeadLetterFilter, FailureList, ListSchema
+from zzol_relay.dead_letters.filters import DeadLetterFilter
+from zzol_relay.dead_letters.sql.failure_list import Action, FailureList, ListSchema
+from zzol_relay.operations.results import Retry
 from zzol_relay.outbox.ordering import predecessor_done
 from zzol_relay.outbox.sql.poller.predecessor_query import make_successors_due, read_predecessors
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Retry:
-    """The failed attempts to publish an event, or one consumer's failed attempts to handle it. Times are in UTC.
-
-    Attributes:
-        id: The row ID that identifies this retry in ``relay.retries``.
-        consumer: The consumer's name, or an empty string if publishing failed.
-        event_id: The event's ID.
-        event_type: The event's type.
-        channel: The event's channel.
-        sequence: The sequence number within the channel, or None if the event has none.
-        status: ``RETRYING`` while another attempt is planned. After that, the final outcome, such as ``PUBLISHED``,
-            ``APPLIED``, ``DISCARDED`` or ``DEAD_LETTER``.
-        attempts: The number of failed attempts.
-        last_error: The error from the latest failed attempt.
-        location: The file and line where the handler raised that error.
-        traceback: The traceback of that error.
-        attempt_times: The times of the last 20 attempts.
-        first_at: When the first failure occurred.
-        last_at: When the latest failure occurred.
-        next_at: When the next attempt is due, if the status is ``RETRYING``.
-    """
-
-    id: int
-    consumer: str
-    event_id: uuid.UUID
-    event_type: str
-    channel: str
-    sequence: int | None
-    status: str
-    attempts: int
-    last_error: str
-    location: str
-    traceback: str
-    attempt_times: tuple[datetime, ...]
-    first_at: datetime
-    last_at: datetime
-    next_at: datetime
-
-    @property
-    def unsolved(self) -> bool:
-        """Whether the failure is unresolved: the event is still being retried or has become a dead letter."""
-        return self.status in (RETRYING, Status.DEAD_LETTER)
 
 
 class RetryStore(FailureList[Retry, int]):

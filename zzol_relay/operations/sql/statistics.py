@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterable, Iterator
-from datetime import datetime
 from typing import Any
 
 from sqlalchemy import Connection, func, select
@@ -23,9 +22,10 @@ from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.deployment.sql.heartbeat import RedisRole
 from zzol_relay.base.deployment.sql.instances import Instance, read_instances
 from zzol_relay.cleanup.pace import Load, pace_in
+from zzol_relay.operations.results import Backlog
 from zzol_relay.operations.sql.replay_activity import is_replaying, read_outbox_replay_age, read_replay_ages
 from zzol_relay.operations.sql.undone import UNDONE
-from zzol_relay.recovery.losses.sql.reports import DataLoss, Repaired, read_loss, read_repaired
+from zzol_relay.recovery.losses.sql.reports import Repaired, read_loss, read_repaired
 
 CAP = 100_000
 """The cap on each status count: ``CAP + 1`` means "more than ``CAP``"."""
@@ -36,41 +36,6 @@ MAX_WAITING = 1000
 """The overview reads the details of at most this many retries that consume no attempts."""
 MAX_BLOCK_CHECKS = 200
 """The maximum number of rows to compare with the adjacent event in their channel when looking for blocked channels."""
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Backlog:
-    """Event counts and waiting times for the whole deployment. Ages are in seconds, measured by the database's clock.
-
-    Attributes:
-        by_status: The number of outbox rows with each status. A count of 100,001 means "more than 100,000".
-        oldest_unpublished_age: How long the oldest unpublished event has waited, or None if there is none. This may be
-            an underestimate when more than 100,000 events are waiting.
-        last_published_at: When an outbox row was last published, in UTC, or None if the outbox has no published rows.
-        data_loss: Redis data loss that the relay couldn't repair, or None. It is reported until an operator republishes
-            the events or dismisses the loss.
-        consumer_dead_letters: The number of dead letters for each consumer. These counts are exact, even above 100,000.
-        worker_beat_age: The age of the latest heartbeat from any worker that uses the deployment's current Redis, or
-            None if there is no such worker.
-        scheduled_late: How long the earliest scheduled event is overdue, or 0 if none is overdue.
-        repaired: Redis data loss that the relay repaired in the last hour, or None.
-        unverified_age: How far behind the data loss check is, or 0 if it is up to date. This is measured from the
-            publish time of the oldest event that the check hasn't yet verified in Redis.
-        undone_events: The number of undone events that haven't been discarded, capped at 100,001.
-        consumer_replays: The number of replayed dead letters waiting for each consumer. These counts are also exact.
-    """
-
-    by_status: dict[str, int]
-    oldest_unpublished_age: float | None
-    last_published_at: datetime | None
-    data_loss: DataLoss | None = None
-    consumer_dead_letters: dict[str, int] = dataclasses.field(default_factory=dict)
-    worker_beat_age: float | None = None
-    scheduled_late: float = 0.0
-    repaired: Repaired | None = None
-    unverified_age: float = 0.0
-    undone_events: int = 0
-    consumer_replays: dict[str, int] = dataclasses.field(default_factory=dict)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import dataclasses
 import uuid
 from collections.abc import Collection, Sequence
-from datetime import datetime
 from typing import Any
 
 from sqlalchemy import ColumnElement, Row, select
@@ -15,50 +13,13 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.errors import ConfigurationError, DeadLetterError
-from zzol_relay.dead_letters.sql.failure_list import Action, DeadLetterFilter, FailureList, ListCursor, ListSchema
+from zzol_relay.dead_letters.filters import DeadLetterFilter
+from zzol_relay.dead_letters.sql.failure_list import Action, FailureList, ListCursor, ListSchema
+from zzol_relay.operations.results import UndoneEvent
 
 UNDONE = "UNDONE"
 _SHOWN = (UNDONE, Status.DISCARDED.value)
 """REPLACED rows are hidden. They are only markers for consumers, and the database still has their events."""
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class UndoneEvent:
-    """An event that was published before the database lost its commit. Times are in UTC.
-
-    Attributes:
-        id: The row ID that identifies this event in ``relay.undone_events``.
-        event_id: The event's ID.
-        stream_key: The Redis key of the event's shard.
-        entry_id: The ID of the event's entry in that shard.
-        channel: The event's channel.
-        sequence: The sequence number within the channel, if any. Another event may have reused it since.
-        event_type: The event's type.
-        schema_version: The version of the payload's schema.
-        correlation_id: The ID shared by related events, if any.
-        causation_id: The ID of the event's cause, if any.
-        status: ``UNDONE``, or ``DISCARDED`` once an operator has discarded the event.
-        occurred_at: When the event occurred.
-        found_at: When the worker detected the lost commit.
-        updated_at: When the event was discarded, if its status is ``DISCARDED``.
-        payload: The event's serialized data, as it was published.
-    """
-
-    id: int
-    event_id: uuid.UUID
-    stream_key: str
-    entry_id: str
-    channel: str
-    sequence: int | None
-    event_type: str
-    schema_version: int
-    correlation_id: str | None
-    causation_id: str | None
-    status: str
-    occurred_at: datetime
-    found_at: datetime
-    updated_at: datetime
-    payload: bytes
 
 
 class UndoneEventStore(FailureList[UndoneEvent, int]):

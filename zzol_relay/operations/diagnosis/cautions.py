@@ -12,7 +12,7 @@ from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.base.redis.keys import logical_stream
 from zzol_relay.base.requirements.server_requirements import Caution, Check
 from zzol_relay.cleanup.sql.store import max_hold_seconds
-from zzol_relay.operations.disagreements import deployment_settings, settings_resolver
+from zzol_relay.operations.diagnosis.disagreements import deployment_settings, settings_resolver
 from zzol_relay.operations.formatting import first_five, format_duration
 from zzol_relay.operations.sample import Sample
 
