@@ -42,9 +42,20 @@ VIEWS = {"ann": FOR_ANN, "bob": FOR_BOB, "eve": FOR_OTHERS, "": FOR_OTHERS}
             b'{"a":123456789012345678901234567890,"b":1.10,"hands":{"ann":1e999},"c":{"d":{}}}',
             b'{"a":123456789012345678901234567890,"b":1.10,"c":{"d":{}},"hands":{"ann":1e999}}',
         ),
-        # Only the top level counts.
-        (b'{"a": {"hands":{"bob":1}}}', b'{"a": {"hands":{"bob":1}}}'),
-        (b'[{"hands":{"bob":1}}]', b'[{"hands":{"bob":1}}]'),
+        # Below the top level, an object under the same key is emptied.
+        (b'{"a": {"hands":{"bob":1}}}', b'{"a": {"hands":{}}}'),
+        (
+            b'[{"hands" : {"bob":{"hands":{"x":"}"}}},"b":1.10},{"hands":{"ann":1}}]',
+            b'[{"hands" : {},"b":1.10},{"hands":{}}]',
+        ),
+        (rb'{"a":{"h\u0061nds":{"bob":"\"}"}},"hands":{"ann":2}}', rb'{"a":{"h\u0061nds":{}},"hands":{"ann":2}}'),
+        (rb'{"a":"{\"hands\":{\"bob\":NaN}}"}', rb'{"a":"{\"hands\":{}}"}'),
+        (rb'"[{\"hands\":{\"bob\":1}}]"', rb'"[{\"hands\":{}}]"'),
+        (
+            rb'{"a":{"hands":2,"\"hands":{"b":1}},"c":"say \"hands\":{1}"}',
+            rb'{"a":{"hands":2,"\"hands":{"b":1}},"c":"say \"hands\":{1}"}',
+        ),
+        (b'{"hands":{"ann":{"hands":{"left":1}}}}', b'{"hands":{"ann":{"hands":{"left":1}}}}'),
         (b"null", b"null"),
     ],
 )
@@ -93,6 +104,16 @@ async def test_live_events_recovery_and_history(serve, redis_client):
             assert [found["data"] for found in history["publications"]] == [view]
     history = json.loads(msgspec.json.encode(await server.hub.history("room:A", limit=-1)))
     assert [found["data"] for found in history["publications"]] == [FOR_OTHERS]
+
+
+async def test_hands_below_the_top_level_reach_nobody(serve, redis_client):
+    nested, emptied = {"game": DEALT, "before": [DEALT]}, {"game": FOR_OTHERS, "before": [FOR_OTHERS]}
+    server = await serve(rules=RULES, snapshot=lambda member: Snapshot(nested))
+    ann = await server.peer(user="ann")
+    assert (await ann.subscribe())["data"] == emptied
+    server.hub.send("room:A", nested)
+    add(redis_client, "A", nested | DEALT, [DEALT])
+    await ann.has(emptied, emptied | FOR_ANN, [FOR_OTHERS])
 
 
 async def test_another_stream_of_the_hub_keeps_the_field(serve):

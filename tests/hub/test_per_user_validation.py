@@ -64,12 +64,7 @@ def test_an_ordinary_name(make_hub, caplog, name):
         ({"hand": HANDS}, "'hand'"),
         ({"hnads": HANDS}, "similar name"),
         ({"hans": HANDS}, "similar name"),
-        ({"ann": {"hands": HANDS}}, "below the top level"),
-        ({"game": {"Hands": HANDS}}, "below the top level"),
-        ([{"hands": HANDS}], "below the top level"),
-        ({"hands": HANDS, "before": [{"hands": HANDS}]}, "below the top level"),
-        ({"state": AS_TEXT}, "below the top level"),
-        (b'{"a":1e999,"b":%b,"game":{"hands":{"ann":"ace"}}}' % (b"9" * 5000), "below the top level"),
+        (b'{"a":1e999,"b":%b,"Hands":{"ann":"ace"}}' % (b"9" * 5000), "'Hands'"),
     ],
     ids=lambda value: str(value)[:30],
 )
@@ -80,6 +75,25 @@ def test_the_first_events_show_a_mistake_once(make_hub, caplog, data, said):
     assert said in warning
     assert "'dealt' of 'room'" in warning
     assert not any(secret in warning for secret in ("ann", "'ace", "king", "hans"))
+
+
+@pytest.mark.parametrize("data", [{"ann": {"hands": HANDS}}, [{"hands": HANDS}], {"hands": HANDS, "was": AS_TEXT}])
+def test_a_nested_field_is_emptied_and_reported_once(make_hub, caplog, data):
+    per_user._warn_once.cache_clear()
+    hub = make_hub()
+    assert all(b"king" not in pass_through(hub, data).data for _ in range(30))
+    (warning,) = warnings(caplog)
+    (suspicion,) = hub._per_user_validator.suspicions()
+    assert "below the top level" in warning
+    assert "'dealt' of 'room' has 'hands' below the top level" in suspicion.problem
+
+
+@pytest.mark.parametrize("encodings", range(1, 8))
+def test_a_nested_field_is_withheld_however_often_it_was_encoded(encodings):
+    data = {"hands": HANDS}
+    for _ in range(encodings):
+        data = {"was": json.dumps(data)}
+    assert "king" not in str(json.loads(per_user.view(json.dumps(data).encode(), "hands", "ann")))
 
 
 @pytest.mark.extended
@@ -110,11 +124,11 @@ def test_a_render_that_moves_the_field_to_the_top_gets_no_warning(make_hub, capl
 
 def test_only_the_first_events_of_the_first_types_are_searched(make_hub, monkeypatch):
     hub = make_hub()
-    loads = Mock(wraps=json.loads)
-    monkeypatch.setattr(json, "loads", loads)
+    inspect = Mock()
+    monkeypatch.setattr(hub._per_user_validator, "_inspect", inspect)
     for number in range(3000):
         pass_through(hub, {"turn": 1}, type=f"type{number % 150}")
-    assert loads.call_count == 100 * 10
+    assert inspect.call_count == 100 * 10
 
 
 @pytest.mark.parametrize(
@@ -130,17 +144,17 @@ def test_only_the_first_events_of_the_first_types_are_searched(make_hub, monkeyp
 )
 def test_an_object_with_the_field_inside_a_string_is_withheld(text):
     data = json.dumps(text).encode()
-    assert per_user.view(data, "hands", "ann") == per_user.view_of_text(data, "hands", "ann") == b"null"
+    assert per_user.view(data, "hands", "ann") == b"null"
 
 
-@pytest.mark.parametrize("text", ["hands", '{"turn": 3}', '{"hands": is a word', '"hands"', "", "{\ud800"])
+@pytest.mark.parametrize("text", ["hands", '{"turn": 3}', '{"hands": is a word', '"hands"', ""])
 def test_other_strings_pass(text):
     data = json.dumps(text).encode()
-    assert per_user.view_of_text(data, "hands", "ann") == data
+    assert per_user.view(data, "hands", "ann") == data
 
 
 async def test_a_string_containing_the_per_user_field_is_always_withheld_without_raising(serve, redis_client, caplog):
-    per_user._warn_of_withheld.cache_clear()
+    per_user._warn_once.cache_clear()
     server = await serve(rules=RULES, snapshot=lambda member: Snapshot(AS_TEXT))
     eve = await server.peer(user="eve")
     assert (await eve.subscribe())["data"] is None
@@ -159,7 +173,7 @@ async def test_the_state_from_a_backend_is_searched_too(serve, caplog):
     async with Site().running() as site:
         backend = Backend(secret="the-secret-of-the-tests", timeout=20, subscribe=site.url("subscribe"))
         server = await serve(backend=backend, rules={"room": Rules(subscribe="backend", per_user="hands")})
-        site.answers["subscribe"] = {"result": {"data": {"game": {"hands": HANDS}}}}
+        site.answers["subscribe"] = {"result": {"data": {"Hands": HANDS}}}
         await server.peer("A", user="eve")
     (warning,) = warnings(caplog)
     assert "a snapshot of 'room'" in warning

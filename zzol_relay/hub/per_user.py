@@ -8,12 +8,13 @@ Only this module decides what a user sees. With ``per_user = "hands"``:
     ann           {"turn":3,"hands":{"ann":[7, 9]}}
     a spectator   {"turn":3,"hands":{}}
 
-The filter fails closed in four ways:
+The filter fails closed in five ways:
 
 - Data is split as soon as it enters the hub, and ``Publication.data`` holds the spectator's view. Code that forgets to
   specify a user therefore sends too little, never too much.
 - The top-level object is rebuilt from its decoded keys, so an escaped or duplicate key can't slip through. Values
   aren't decoded, so numbers keep their precision.
+- An object under the same key below the top level is emptied for everyone.
 - Data that isn't JSON raises ``ValueError``, because there is no way to locate its private parts.
 - A string containing a JSON object with the field, such as the result of ``model_dump_json()``, becomes ``null``.
 """
@@ -30,12 +31,14 @@ from msgspec import Raw
 
 from zzol_relay.base.events.pydantic_models import names_set_in
 from zzol_relay.base.log import get_logger
+from zzol_relay.hub.nested_fields import emptied
 from zzol_relay.hub.wire.codes import ErrorCode, RefusedError
 from zzol_relay.hub.wire.protocol import as_json
 
 _log = get_logger("zzol_relay.hub")
 
 STRING_ADVICE = "Pass the model or the dict itself, and not its JSON as a string."
+NESTED_ADVICE = "Move the field to the top level of the data. If everyone may see it, give it another name."
 
 Shares = dict[str, bytes]
 """Maps each user ID to that user's share, encoded as a JSON key-value pair: ``{"ann": b'"ann":[7, 9]'}``."""
@@ -57,15 +60,18 @@ class Split(NamedTuple):
     shares: Shares | None
 
 
-def split(data: bytes, field: str) -> Split:
-    """Separate the private field, if present, from the public data. Raise ``ValueError`` if the data isn't JSON."""
+def top_level(data: bytes) -> dict[str, Raw]:
+    """Return the fields of a JSON object, or none for other JSON. Raise ``ValueError`` if the data isn't JSON."""
     try:
         line = as_json(data)
-        if not _is_object(line):
-            return Split(data, None)
-        values = _decode_object(line)
+        return _decode_object(line) if _is_object(line) else {}
     except RecursionError:
         raise ValueError("the data is nested too deeply") from None
+
+
+def split(data: bytes, field: str) -> Split:
+    """Separate the private field, if present, from the public data. Raise ``ValueError`` if the data isn't JSON."""
+    values = top_level(data)
     if field not in values:
         return Split(data, None)
     private = values.pop(field)
@@ -77,7 +83,9 @@ def split_event(data: bytes, field: str, other_keys: Sequence[str]) -> tuple[str
     public, shares = split(data, field)
     key = field
     for other in other_keys:
-        public, its_shares = for_spectators(public, other)
+        public, its_shares = split(public, other)
+        if its_shares is not None:
+            public = _with_empty_field(public, other)
         if shares is None and its_shares is not None:
             key = other
             shares = its_shares
@@ -88,22 +96,22 @@ def has_field(data: bytes, field: str) -> bool:
     return split(data, field).public is not data
 
 
-def for_spectators(data: bytes, field: str, taken_out: Shares | None = None) -> tuple[bytes, Shares | None]:
+def for_spectators(
+    data: bytes, field: str, taken_out: Shares | None = None, key: str | None = None
+) -> tuple[bytes, Shares | None]:
     """Return the spectator's view and the users' shares. Raise ``ValueError`` if the data isn't JSON.
 
     If ``data`` came from the ``render`` callback, pass the shares that were removed before rendering as ``taken_out``.
-    They replace any shares in ``data``.
+    They replace any shares in ``data``. ``key`` is the top-level key that holds the shares, if that isn't ``field``.
     """
-    public, shares = split(data, field)
+    key = key or field
+    public, shares = split(data, key)
     if taken_out is not None:
         shares = taken_out
-    if not _is_object(public):
-        return _null_if_double_encoded(public, field), None
-    if shares is None:
+    public = _without_unfiltered(public, field)
+    if shares is None or not _is_object(public):
         return public, None
-    values = _decode_object(as_json(public))
-    values[field] = Raw(b"{}")
-    return _encode(values), shares
+    return _with_empty_field(public, key), shares
 
 
 def for_user(spectators_view: bytes, shares: Shares | None, user: str) -> bytes:
@@ -120,13 +128,6 @@ def view(data: bytes, field: str | None, user: str) -> bytes:
     return for_user(*for_spectators(data, field), user)
 
 
-def view_of_text(text: bytes, field: str | None, user: str) -> bytes:
-    """Like ``view``, but for protocols that carry arbitrary text. Text starting with ``{`` must be valid JSON."""
-    if field is None:
-        return text
-    return view(text, field, user) if _is_object(text) else _null_if_double_encoded(text, field)
-
-
 def is_double_encoded(data: bytes, field: str) -> bool:
     """Return whether the data is an object containing ``field`` that has been JSON-encoded more than once."""
     if not data.lstrip().startswith(b'"'):
@@ -134,18 +135,14 @@ def is_double_encoded(data: bytes, field: str) -> bool:
     value: object = data.decode(errors="replace")
     try:
         while isinstance(value, str):
-            value = decode_leniently(value)
+            # Only the keys matter, so accept NaN and huge numbers.
+            value = json.loads(value.lstrip("\ufeff"), parse_int=len, parse_float=len, strict=False)
     except ValueError:
         return False
     except RecursionError:
         # The data is nested too deeply to inspect, so fail closed.
         return True
     return isinstance(value, dict) and field in value
-
-
-def decode_leniently(text: str) -> object:
-    """Decode JSON just to inspect its keys. NaN and huge numbers are accepted, but numeric values aren't preserved."""
-    return json.loads(text.lstrip("\ufeff"), parse_int=len, parse_float=len, strict=False)
 
 
 def check_input(data: Raw, field: str) -> None:
@@ -169,19 +166,27 @@ def read_input(read: Callable[[bytes], Any], field: str, text: bytes) -> Any:
     return model
 
 
-def _null_if_double_encoded(data: bytes, field: str) -> bytes:
-    if not is_double_encoded(data, field):
-        return data
-    _warn_of_withheld(field)
-    return b"null"
+def _with_empty_field(public: bytes, key: str) -> bytes:
+    values = _decode_object(as_json(public))
+    values[key] = Raw(b"{}")
+    return _encode(values)
+
+
+def _without_unfiltered(public: bytes, field: str) -> bytes:
+    """Withhold the private data that is left in ``public`` because it isn't at the top level."""
+    if is_double_encoded(public, field):
+        _warn_once("per_user cannot filter JSON inside a string, so clients get null", field, STRING_ADVICE)
+        return b"null"
+    filtered = emptied(public, field)
+    if filtered is not public:
+        _warn_once("per_user found its field below the top level, so clients get it empty", field, NESTED_ADVICE)
+    return filtered
 
 
 @functools.cache
-def _warn_of_withheld(field: str) -> None:
-    """Warn only once per field. A double-encoded snapshot would otherwise log a warning for every join."""
-    _log.warning(
-        "per_user cannot filter JSON inside a string, so clients get null", extra={"field": field, "fix": STRING_ADVICE}
-    )
+def _warn_once(message: str, field: str, fix: str) -> None:
+    """Warn only once per field. A faulty snapshot would otherwise log a warning for every join."""
+    _log.warning(message, extra={"field": field, "fix": fix})
 
 
 def _set_by_client(field: str) -> RefusedError:

@@ -12,14 +12,16 @@ See ``docs/reference/hub-reference.md`` for where the warnings appear, and for t
 from __future__ import annotations
 
 import itertools
-from collections import deque
-from collections.abc import Iterator
+from collections.abc import Mapping
 from typing import Any
+
+from msgspec import Raw
 
 import zzol_relay.hub.per_user as per_user
 from zzol_relay.base.config.parsing.field_names import Likeness, likeness, name_problem
 from zzol_relay.base.deployment.sql.heartbeat import Suspicion
 from zzol_relay.base.log import get_logger
+from zzol_relay.hub.nested_fields import emptied
 from zzol_relay.hub.rules import Rulebook
 from zzol_relay.hub.wire.protocol import as_json
 
@@ -27,14 +29,10 @@ _log = get_logger("zzol_relay.hub")
 
 _MAX_TYPES = 100
 _SAMPLES_PER_TYPE = 10
-# Limit the search for a misplaced field, because it runs on the event loop. At worst, a warning is missed.
-_MAX_BYTES = 1024 * 1024
-_MAX_VALUES = 1000
-_MAX_ITEMS = 20
-_MAX_DEPTH = 8
+_MAX_KEYS = 1000
 _MAX_NAME = 100
 
-ADVICE = "Set per_user to the exact name of one field, and write that field only at the top level of the data."
+ADVICE = "Set per_user to the exact name of one field at the top level of the data."
 
 
 def empty_name_warning(stream: str) -> str:
@@ -88,11 +86,10 @@ class PerUserValidator:
         if stream not in self._fields or not self._should_sample(stream, None):
             return
         try:
-            json = as_json(data)
+            self._inspect(stream, None, as_json(data), had_field=False)
         except Exception:
             # The code that sends the snapshot will report this error.
             return
-        self._inspect(stream, None, json, had_field=False)
 
     def _should_sample(self, stream: str, event_type: str | None) -> bool:
         samples_left = self._samples_left[stream]
@@ -105,26 +102,25 @@ class PerUserValidator:
         return True
 
     def _inspect(self, stream: str, event_type: str | None, json: bytes, had_field: bool) -> None:
-        if len(json) > _MAX_BYTES:
-            return
         field = self._fields[stream]
         what = "a snapshot" if event_type is None else f"an event {event_type[:_MAX_NAME]!r}"
-        if per_user.is_double_encoded(json, field):
-            # Don't log here: ``per_user`` logs this problem itself, even after sampling has ended.
-            problem = f"{what} of {stream!r} is JSON inside a string, so clients get null"
-            self._suspect(f"per-user-data:{stream}", problem, per_user.STRING_ADVICE)
-            return
-        data = _decoded(json.decode())
-        has_field = had_field or (isinstance(data, dict) and field in data)
-        if has_field and stream in self._unconfirmed_names:
-            self._suspicions.pop(f"per-user:{stream}", None)
-        found = _exposed_field(data, field, has_field)
-        if found is None:
-            return
-        self._samples_left[stream][event_type] = 0
-        problem = f"{what} of {stream!r} has {found}. per_user={field!r} does not hide that, so every client gets it"
-        _warn(stream, problem)
-        self._suspect(f"per-user-data:{stream}", problem, ADVICE)
+        where = f"{what} of {stream!r}"
+        finding = f"per-user-data:{stream}"
+        public = per_user.split(json, field).public
+        # Don't log these two problems: ``per_user`` does that itself, even after sampling has ended.
+        if per_user.is_double_encoded(public, field):
+            self._suspect(finding, f"{where} is JSON inside a string, so clients get null", per_user.STRING_ADVICE)
+        elif emptied(public, field) is not public:
+            problem = f"{where} has {field!r} below the top level, so clients get that field empty"
+            self._suspect(finding, problem, per_user.NESTED_ADVICE)
+        if had_field or public is not json:
+            if stream in self._unconfirmed_names:
+                self._suspicions.pop(f"per-user:{stream}", None)
+        elif found := _misspelled_field(per_user.top_level(json), field):
+            self._samples_left[stream][event_type] = 0
+            problem = f"{where} has {found}. per_user={field!r} does not hide that, so every client gets it"
+            _warn(stream, problem)
+            self._suspect(finding, problem, ADVICE)
 
     def _suspect(self, name: str, problem: str, advice: str) -> None:
         self._suspicions.setdefault(name, Suspicion(name, problem, advice))
@@ -137,52 +133,12 @@ def _warn(stream: str, problem: str) -> None:
     )
 
 
-def _exposed_field(data: object, field: str, has_field: bool) -> str | None:
-    """Describe the first key that seems to hold private data but isn't filtered by the rule, or return None."""
-    for depth, key, value in itertools.islice(_values_in(data, field), _MAX_VALUES):
-        if key is None or len(key) > _MAX_NAME or not isinstance(value, dict | list):
-            continue
-        if has_field and key != field:
-            continue
-        similarity = Likeness.SAME_WORD if key == field else likeness(field, key)
-        # A list can't be keyed by user ID, so it is only suspicious if it has the configured name and the top-level
-        # field is missing.
-        is_suspicious = (
-            similarity > Likeness.NONE
-            if isinstance(value, dict)
-            else similarity is Likeness.SAME_WORD and not has_field
-        )
-        if is_suspicious:
-            name = f"the field {key!r}" if similarity >= Likeness.SINGULAR_OR_PLURAL else "a field with a similar name"
-            return f"{name} below the top level" if depth > 1 else name
+def _misspelled_field(values: Mapping[str, Raw], field: str) -> str | None:
+    """Describe the first key that resembles the configured name and seems to hold private data, or return None."""
+    for key, value in itertools.islice(values.items(), _MAX_KEYS):
+        similarity = likeness(field, key[:_MAX_NAME])
+        opening = bytes(value)[:1]
+        # A list can't be keyed by user ID, so it is only suspicious if it has the configured name.
+        if (opening == b"{" and similarity > Likeness.NONE) or (opening == b"[" and similarity is Likeness.SAME_WORD):
+            return f"the field {key!r}" if similarity >= Likeness.SINGULAR_OR_PLURAL else "a field with a similar name"
     return None
-
-
-def _values_in(data: object, field: str) -> Iterator[tuple[int, str | None, object]]:
-    """Yield ``(depth, key, value)`` for the nested values breadth-first, skipping the top-level private field."""
-    left = deque([(1, data)])
-    while left:
-        depth, parent = left.popleft()
-        for key, value in _children_of(parent):
-            if depth == 1 and key == field:
-                continue
-            yield depth, key, value
-            if depth < _MAX_DEPTH:
-                left.append((depth + 1, value))
-
-
-def _children_of(value: object) -> Iterator[tuple[str | None, object]]:
-    if isinstance(value, dict):
-        yield from value.items()
-    elif isinstance(value, list):
-        # List items usually share a structure, so checking the first few is enough.
-        yield from ((None, each) for each in value[:_MAX_ITEMS])
-    elif isinstance(value, str) and value.lstrip().startswith(("{", "[")):
-        yield None, _decoded(value)
-
-
-def _decoded(text: str) -> object:
-    try:
-        return per_user.decode_leniently(text)
-    except (ValueError, RecursionError):
-        return None

@@ -77,6 +77,8 @@ def _suspects(keys: Sequence[WrittenKey], private: str) -> list[WrittenKey]:
 
 
 def _missed(key: WrittenKey, private: str) -> str:
+    if key.name == private:
+        return f"writes {'.'.join(key.path)!r} below the top level, where per_user={private!r} empties it for everyone"
     location = "" if key.is_at_top else " below the top level"
     return f"writes {'.'.join(key.path)!r}{location}, and per_user={private!r} does not hide that from any client"
 

@@ -121,8 +121,10 @@ def publication_in(rules: Rules, data: Any) -> Publication:
     return publication
 
 
-def _split_private_data(publication: Publication, field: str, taken_out: per_user.Shares | None = None) -> None:
-    data, shares = per_user.for_spectators(publication.data, field, taken_out)
+def _split_private_data(
+    publication: Publication, field: str, taken_out: per_user.Shares | None = None, key: str | None = None
+) -> None:
+    data, shares = per_user.for_spectators(publication.data, field, taken_out, key)
     if data is publication.data:
         return
     publication.data = data
@@ -213,7 +215,7 @@ class Renderer:
                 # The event keeps its own key, unless render has written the field under the rule's name.
                 if key != field and per_user.has_field(publication.data, field):
                     key = field
-                _split_private_data(publication, key, shares)
+                _split_private_data(publication, field, shares, key)
         except ValueError as error:
             self._report(entry, error)
             return None
