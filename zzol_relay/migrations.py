@@ -14,7 +14,7 @@ from typing import Any
 from sqlalchemy import Connection, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from zzol_relay.base.background.callables import warn_if_async
+from zzol_relay.base.background.callables import refuse_async
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database import migrate as internal
 from zzol_relay.base.database.connections.url import backend_of
@@ -77,7 +77,7 @@ def include_name(also: IncludeName | None = None, *, settings: Settings | None =
     Pass the hook to ``context.configure(include_name=…)`` in ``env.py``. If you already have a hook, pass it as
     ``also``, and it will be called for all other names.
     """
-    warn_if_async(also=also)
+    refuse_async(also=also)
     wanted = _choose_settings(settings, options)
     relay_tables = internal.relay_table_names(wanted)
 

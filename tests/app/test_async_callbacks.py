@@ -1,13 +1,12 @@
-"""The relay warns about an async callback that it accepts but never awaits."""
+"""The relay refuses an async callback that it would never await."""
 
 import functools
 
 import pytest
 
-from zzol_relay import Relay, Stream, migrate
+from zzol_relay import ConfigurationError, Relay, Stream
 from zzol_relay.hub import Forward
 from zzol_relay.migrations import include_name
-from zzol_relay.reshard.resharding import Resharding
 from zzol_relay.testing import RecordedEvents
 
 
@@ -34,6 +33,7 @@ REGISTER = {
     "in_use": lambda relay, callback: projection(relay, in_use=callback),
     "restore": lambda relay, callback: projection(relay, restore=callback),
     "upcast": lambda relay, callback: relay.consumer("a", stream="room", upcast=callback)(lambda session, event: None),
+    "progress": lambda relay, callback: relay.reshard("room", 2, progress=callback),
     "also": lambda relay, callback: include_name(callback),
     "where": lambda relay, callback: RecordedEvents().none(callback),
 }
@@ -45,48 +45,28 @@ def relay(tmp_path):
     return Relay(f"sqlite:///{tmp_path}/app.db", streams, redis_url=f"unix://{tmp_path}/unused.sock")
 
 
-def warnings_in(caplog):
-    return [(record.argument, record.callback) for record in caplog.records if "never awaited" in record.getMessage()]
+class AsyncObject:
+    async def __call__(self, *arguments):
+        pass
+
+
+async def async_function(*arguments):
+    pass
 
 
 @pytest.mark.parametrize("argument", REGISTER)
-def test_an_async_callable_is_accepted_with_a_warning(relay, caplog, argument):
-    class Callback:
-        async def __call__(self, *arguments):
-            pass
-
-    REGISTER[argument](relay, Callback())
-
-    assert warnings_in(caplog) == [(argument, f"{__name__}.{Callback.__qualname__}")]
+def test_an_async_callback_is_refused(relay, argument):
+    for callback in (async_function, AsyncObject(), functools.partial(async_function, "hunter2")):
+        with pytest.raises(ConfigurationError, match=f"{argument} must be a plain def") as refused:
+            REGISTER[argument](relay, callback)
+        assert "hunter2" not in str(refused.value)
 
 
-def test_an_async_def_is_reported_once_and_without_its_arguments(relay, caplog):
-    async def reload(password, loss):
-        pass
-
-    for _ in range(2):
-        relay.subscribe("room", on_loss=functools.partial(reload, "hunter2"))
-
-    assert warnings_in(caplog) == [("on_loss", f"{__name__}.{reload.__qualname__}")]
-    assert "hunter2" not in caplog.text
+async def test_an_async_condition_of_a_projection_is_refused(relay):
+    with pytest.raises(ConfigurationError, match="until must be a plain def"):
+        await projection(relay).load("A", until=async_function)
 
 
-def test_awaited_callbacks_and_plain_wrappers_cause_no_warning(relay, caplog):
-    async def callback(*arguments):
-        pass
-
-    hub(relay, subscribe=callback, snapshot=callback, publish=callback, rpc=callback)
-    relay.subscribe("room", on_loss=functools.wraps(callback)(lambda loss: None))
-
-    assert warnings_in(caplog) == []
-
-
-def test_an_async_progress_callback_of_a_reshard_is_reported(relay, caplog, monkeypatch, tmp_path):
-    async def report(line):
-        pass
-
-    monkeypatch.setattr(Resharding, "run", lambda self: None)
-    migrate(f"sqlite:///{tmp_path}/app.db")
-    relay.reshard("room", 2, progress=report)
-
-    assert warnings_in(caplog) == [("progress", f"{__name__}.{report.__qualname__}")]
+def test_a_plain_wrapper_around_an_async_function_is_accepted(relay):
+    subscription = relay.subscribe("room", on_loss=functools.wraps(async_function)(lambda loss: None))
+    assert subscription.stream == "room"

@@ -47,10 +47,10 @@ def test_a_driver_that_is_not_installed(monkeypatch):
 def test_coroutines_where_nobody_awaits(tmp_path):
     """They would be made and thrown away, entry by entry, with no more than a RuntimeWarning."""
     relay = Relay(sqlite_url(tmp_path), STREAMS)
-    with pytest.raises(ConfigurationError, match="make listen a plain def"):
+    with pytest.raises(ConfigurationError, match="listener must be a plain def"):
         relay.subscribe("room", listen)  # type: ignore[arg-type]
     tail = relay.subscribe("room")
-    with pytest.raises(ConfigurationError, match="make listen a plain def"):
+    with pytest.raises(ConfigurationError, match="listener must be a plain def"):
         tail.add(listen)  # type: ignore[arg-type]
     with pytest.raises(ConfigurationError, match="render"):
         relay.hub("room", tokens=None, render=render)  # type: ignore[arg-type]

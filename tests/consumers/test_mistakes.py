@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import enum
 import functools
 import inspect
 import logging
@@ -10,7 +9,7 @@ import logging
 import pytest
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from tests.support.consumers import add_numbers, inbox, write
+from tests.support.consumers import add_numbers, inbox
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import until
 
@@ -113,32 +112,3 @@ async def test_a_handler_that_certainly_never_runs_loses_no_event(handler, cure,
 @pytest.mark.extended
 async def test_other_results_are_nothing_to_speak_of(handle_three):
     assert await handle_three(lambda session, event: session) == ({"applied": 3}, "", [])
-
-
-class Plain(enum.Enum):
-    PAID = "order.paid"
-
-
-class Text(enum.StrEnum):
-    PAID = "order.paid"
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize(
-    ("options", "cure"),
-    [
-        ({"types": [Plain.PAID]}, ".value"),
-        ({"types": ["order.paid", "order.*"]}, "no patterns"),
-        ({"types": ["a, b"]}, "its own string"),
-        ({"types": [b"order.paid"]}, "as a string"),
-        ({"types": ["order.paid "]}, "is not a name"),
-        ({"types": []}, "leave it out"),
-        ({"versions": {Plain.PAID: 1}}, ".value"),
-        ({"types": [Text.PAID, "b"], "versions": {"b": 2}}, None),
-    ],
-    ids=str,
-)
-def test_a_type_that_no_event_can_have_gets_one_warning(options, cure, start_consumer, caplog):
-    start_consumer(write, declare=options)
-    said = [f"{each.getMessage()} {getattr(each, 'cure', '')}" for each in warnings_in(caplog)]
-    assert [cure in each for each in said] == ([True] if cure else [])

@@ -3,11 +3,9 @@
 import asyncio
 import dataclasses
 import math
-import threading
 import time
 from contextlib import suppress
 
-import anyio.to_thread
 import pytest
 from sqlalchemy import event as events
 from sqlalchemy import text
@@ -148,7 +146,7 @@ async def test_only_the_event_that_hangs_loses_attempts(declare, hang, engine, r
     assert calls == [(1, 1), (2, 1), (2, 2), (3, 1)]
     assert effects.of("A") == [1, 3]
     (error,) = column(engine, ERRORS)
-    assert error == "HandlerTimeoutError: the handler exceeded its timeout of 0.1 s, and was cancelled"
+    assert error.startswith("HandlerTimeoutError: the handler exceeded its timeout of 0.1 s, and was cancelled; if")
     assert "unavailable" not in caplog.text
 
 
@@ -214,7 +212,9 @@ async def test_the_kill_works_whatever_the_running_statements_contain(engine, as
         await hung.execute(text("SELECT GET_LOCK(:name, 0)"), {"name": name})
         with engine.connect() as request:
             waits = text("SELECT :value = '', GET_LOCK(CONCAT(:name, 'began'), 0), GET_LOCK(:name, 30)")
-            waiting = in_executor(lambda: request.execute(waits, {"name": name, "value": value}).one())
+            waiting = asyncio.create_task(
+                asyncio.to_thread(lambda: request.execute(waits, {"name": name, "value": value}).one())
+            )
             await until(lambda: column(engine, f"SELECT IS_USED_LOCK('{name}began')") != [None])
             try:
                 await greenlet_spawn(kill_session, await hung.run_sync(identify_session))
@@ -222,42 +222,6 @@ async def test_the_kill_works_whatever_the_running_statements_contain(engine, as
             finally:
                 await hung.invalidate()
                 await waiting
-
-
-def in_executor(call):
-    return asyncio.get_running_loop().run_in_executor(None, call)
-
-
-async def in_task_group(call):
-    async with asyncio.TaskGroup() as group:
-        group.create_task(asyncio.to_thread(call))
-
-
-@pytest.mark.extended
-@ON_ONE_DATABASE
-@pytest.mark.parametrize(
-    "run",
-    [
-        asyncio.to_thread,
-        in_executor,
-        in_task_group,
-        anyio.to_thread.run_sync,
-        pytest.param(lambda call: asyncio.wait_for(asyncio.to_thread(call), 60), id="wait_for"),
-        pytest.param(lambda call: asyncio.gather(in_executor(call)), id="gather"),
-    ],
-)
-async def test_the_error_says_that_a_thread_may_still_run(async_engine, run):
-    released = threading.Event()
-
-    def handle(connection):
-        with timeouts.HandlerTimeout("billing", 0.1).enforce(connection):
-            await_only(run(lambda: released.wait(60)))
-
-    async with async_engine.connect() as connection:
-        with pytest.raises(timeouts.HandlerTimeoutError) as raised:
-            await connection.run_sync(handle)
-    released.set()
-    assert "a thread, which may still run" in str(raised.value)
 
 
 @pytest.mark.extended

@@ -167,12 +167,11 @@ async def test_names_and_ids_are_checked(redis_server):
                 made.guard(name, event_id)
 
 
-async def test_a_missing_id_is_reported(redis_server, caplog):
+async def test_a_missing_id_is_refused(redis_server):
     async with guards(redis_server.url) as (made, _):
-        assert await is_first(made.guard("email", ID))
-        assert "no event ID" not in caplog.text
-        assert await is_first(made.guard("email", None))
-        assert "no event ID" in caplog.text
+        for missing in (None, str(None)):
+            with pytest.raises(InvalidEventError, match="event_id: it is None"):
+                made.guard("email", missing)
 
 
 CHILD = """

@@ -183,9 +183,9 @@ def test_mistakes_are_explained(db, relay):
 
 
 @pytest.mark.extended
-def test_flasks_session_class_on_a_plain_relay_is_explained(db, start_consumer, caplog):
-    start_consumer(write, declare={"session_class": db.session.session_factory.class_})
-    assert "declare the consumer with zzol_relay.flask.FlaskRelay" in caplog.text
+def test_flasks_session_class_on_a_plain_relay_is_refused(db, start_consumer):
+    with pytest.raises(ConfigurationError, match=r"use zzol_relay\.flask\.FlaskRelay instead"):
+        start_consumer(write, declare={"session_class": db.session.session_factory.class_})
 
 
 @pytest.mark.extended

@@ -118,13 +118,13 @@ async def test_a_wait_times_out_as_usual_after_a_recovered_drop(recovered, was_c
         await player.wait_for(None)
 
 
-def test_watching_with_an_async_object_logs_a_warning(caplog):
+def test_watching_with_an_async_object_is_refused():
     class Watcher:
         async def __call__(self, data):
             pass
 
-    player_on(Mock()).watch(Watcher())
-    assert "never awaited" in caplog.text
+    with pytest.raises(TypeError, match="plain function"):
+        player_on(Mock()).watch(Watcher())
 
 
 @pytest.mark.parametrize("has_sent_in_turn", [True, False])

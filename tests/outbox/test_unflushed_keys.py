@@ -1,12 +1,11 @@
 """A channel that is built from a generated key before the flush has ``None`` in its name."""
 
-import uuid
 from datetime import timedelta
 
 import pytest
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from zzol_relay import Event
+from zzol_relay import Event, InvalidEventError
 
 WAYS = {
     "record": lambda relay, session, event: relay.record(session, event),
@@ -31,23 +30,18 @@ def relay(sqlite_engine, make_relay):
     return make_relay(sqlite_engine, start=False, mode="polling")
 
 
-def warned_of(caplog):
-    return [each.event_type for each in caplog.records if "session.flush()" in each.getMessage()]
-
-
 @pytest.mark.parametrize("way", WAYS)
-def test_none_in_a_channel_name_warns_once_for_each_event_type(way, relay, sqlite_engine, caplog):
-    kind = uuid.uuid4().hex
-    for channel in ("room:{}", "room:{}/chat"):
-        with Session(sqlite_engine) as session, session.begin():
-            session.add(room := Room())
-            WAYS[way](relay, session, Event(channel.format(room.id), kind))
-        assert warned_of(caplog) == [kind]
-
-
-def test_a_flushed_session_and_other_names_cause_no_warning(relay, sqlite_engine, caplog):
+@pytest.mark.parametrize("channel", ["room:{}", "room:{}/chat"])
+def test_a_channel_made_from_an_unflushed_key_is_refused(way, channel, relay, sqlite_engine):
     with Session(sqlite_engine) as session, session.begin():
-        relay.record(session, "room:None", uuid.uuid4().hex)
+        session.add(room := Room())
+        with pytest.raises(InvalidEventError, match=r"Call session\.flush\(\)"):
+            WAYS[way](relay, session, Event(channel.format(room.id), "opened"))
+
+
+def test_a_flushed_session_and_other_names_are_accepted(relay, sqlite_engine):
+    with Session(sqlite_engine) as session, session.begin():
+        flushed = relay.record(session, "room:None", "opened")
         session.add(Room())
-        relay.record(session, "room:Nonesuch", uuid.uuid4().hex)
-    assert warned_of(caplog) == []
+        other = relay.record(session, "room:Nonesuch", "opened")
+    assert (flushed.channel, other.channel) == ("room:None", "room:Nonesuch")

@@ -16,6 +16,7 @@ import dataclasses
 import inspect
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager
+from enum import Enum
 from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args
 
 from msgspec import Meta
@@ -23,21 +24,18 @@ from msgspec.structs import replace
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from zzol_relay.base.background.callables import is_async_callable, warn_if_async
+from zzol_relay.base.background.callables import is_async_callable, refuse_async
 from zzol_relay.base.config.parsing.values import read
 from zzol_relay.base.config.settings import Seconds, Settings, Stream
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
-from zzol_relay.base.events.event import validate_name
+from zzol_relay.base.events.event import MAX_TYPE, validate_name
 from zzol_relay.base.events.inbound_event import InboundEvent
-from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.consumers.sessions import Scope, SessionClass
 from zzol_relay.consumers.transactions.sequence_check import GapPolicy, ReplayPolicy
 
 if TYPE_CHECKING:
     from zzol_relay.consumers.webhooks.requests import Webhook
-
-_log = get_logger("zzol_relay.consumer")
 
 Handler = Callable[[Any, InboundEvent], Any]
 """``handler(session, event)``, plain or ``async def``. It must not commit or roll back the session."""
@@ -93,7 +91,7 @@ class Consumer:
     """If set, opens each transaction in place of a SQLAlchemy session, for handlers that use another ORM."""
 
     def __post_init__(self) -> None:
-        warn_if_async(upcast=self.upcast)
+        refuse_async(upcast=self.upcast)
         try:
             validate_name("name", self.name)
         except InvalidEventError as error:
@@ -123,7 +121,7 @@ class Consumer:
             )
         base = AsyncSession if self.is_async else Session
         chosen = self.session_class
-        if chosen is not None and not (isinstance(chosen, type) and issubclass(chosen, base)):
+        if chosen is not None and not _is_session_class(chosen, base):
             raise ConfigurationError(
                 f"consumer {self.name!r}: for {self.kind_of_handler} handler, session_class must be a subclass of"
                 f" SQLAlchemy's {base.__name__}; if you have a sessionmaker, pass its class_ attribute; with"
@@ -135,18 +133,22 @@ class Consumer:
                     f"consumer {self.name!r}: declare Stream(name={stream.name!r}, groups=True) in every process;"
                     " otherwise entries can be trimmed before the consumer has read them"
                 )
-        self._warn_of_unknown_choices()
+        self._check_choices()
+        self._check_types()
 
-    def _warn_of_unknown_choices(self) -> None:
-        """Warn about invalid option values. Raising an error would break applications that already use them."""
+    def _check_choices(self) -> None:
         for option, choices in _CHOICES.items():
             value = getattr(self, option)
             if value not in choices:
                 advice = " or ".join(map(repr, choices))
-                _log.warning(
-                    "a consumer's option has an unknown value, and may not do what you intend",
-                    extra={"consumer": self.name, "option": option, "written": repr(value), "write": advice},
-                )
+                raise ConfigurationError(f"consumer {self.name!r}: {option}={value!r} is not known; write {advice}")
+
+    def _check_types(self) -> None:
+        if self.types is not None and not self.types:
+            raise ConfigurationError(f"consumer {self.name!r}: types is empty; leave it out to handle all events")
+        for declared in sorted({*(self.types or ()), *self.versions}, key=repr):
+            if advice := _advice_for(declared):
+                raise ConfigurationError(f"consumer {self.name!r}: no event can have the type {declared!r}; {advice}")
 
     def _check_delays(self) -> None:
         delay = self._seconds("retry_delay")
@@ -222,6 +224,28 @@ class Consumer:
             return False
         newest = self.versions.get(event.type)
         return newest is None or event.schema_version <= newest
+
+
+def _advice_for(declared: object) -> str:
+    """Return advice on fixing a declared event type, or '' if the type is valid."""
+    if not isinstance(declared, str):
+        return "write its .value, or use a StrEnum" if isinstance(declared, Enum) else "write the type as a string"
+    if "*" in declared:
+        return "there are no patterns; list each type, or leave out types and look at event.type"
+    if "," in declared:
+        return 'give each type its own string, as in types=["a", "b"]'
+    try:
+        validate_name("type", declared, MAX_TYPE)
+    except InvalidEventError as error:
+        return error.reason
+    return ""
+
+
+def _is_session_class(chosen: object, base: type) -> bool:
+    if not (isinstance(chosen, type) and issubclass(chosen, base)):
+        return False
+    # Flask-SQLAlchemy's constructor takes ``db`` instead of an engine. A subclass that overrides it may work.
+    return getattr(inspect.getattr_static(chosen, "__init__"), "__module__", None) != "flask_sqlalchemy.session"
 
 
 def refuse_cycle(consumer: Consumer, others: Collection[Consumer]) -> None:

@@ -21,7 +21,6 @@ from zzol_relay.base.database.connections.errors import format_error
 from zzol_relay.base.database.sqlalchemy_private import wrap_commit_preparation
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.log import get_logger
-from zzol_relay.consumers.monitoring.thread_waits import ThreadWaits
 from zzol_relay.consumers.sql.server_sessions import ServerSession, identify_session, kill_session
 
 _log = get_logger("zzol_relay.consumer")
@@ -45,7 +44,6 @@ class HandlerTimeout:
         self._seconds = seconds
         self._seconds_left = seconds
         self._timer: asyncio.TimerHandle
-        self._thread_waits: ThreadWaits | None = None
         self._own_cancellations = 0
         self._session: ServerSession | None = None
         # Ignore errors from these steps, which fail if the connection is already closed.
@@ -90,9 +88,10 @@ class HandlerTimeout:
             # Discard the connection: a ROLLBACK could block behind a statement sent by one of the handler's subtasks.
             connection.invalidate()
         raise_if_cancelled()
-        message = f"the handler exceeded its timeout of {self._seconds:g} s, and was cancelled"
-        if self._thread_waits is not None and self._thread_waits.were_cancelled(traceback):
-            message += "; it waited for a thread, which may still run: give the call on that thread its own timeout"
+        message = (
+            f"the handler exceeded its timeout of {self._seconds:g} s, and was cancelled; if it waited for a thread,"
+            " that thread may still run, so give its call a timeout too"
+        )
         raise HandlerTimeoutError(message).with_traceback(traceback) from None
 
     def enforce_until_commit(self, transaction: SessionTransaction, connection: Connection) -> None:
@@ -120,7 +119,6 @@ class HandlerTimeout:
             )
 
     def _expire(self, sqlite: Any) -> None:
-        self._thread_waits = ThreadWaits()
         if sqlite is not None:
             self._abort_on_sqlite(sqlite)
         self._cancel()

@@ -8,7 +8,7 @@ from builtins import list as list_of
 from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
-from zzol_relay.base.background.callables import warn_if_async
+from zzol_relay.base.background.callables import refuse_async
 from zzol_relay.base.database.audit import AuditEntry, AuditStore
 from zzol_relay.base.errors import DeadLetterError
 from zzol_relay.dead_letters.filters import DeadLetterFilter, ErrorGroup
@@ -68,7 +68,7 @@ class FailedEvents(Generic[Letter, Id]):
         progress: Progress | None,
         tag: str | None,
     ) -> int:
-        warn_if_async(progress=progress)
+        refuse_async(progress=progress)
         total = 0
         try:
             for moved in self.store.move(action, which, actor or process_user(), limit=limit, tag=tag):

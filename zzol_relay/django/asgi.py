@@ -17,7 +17,7 @@ from msgspec import Meta
 
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
-from zzol_relay.base.background.callables import warn_if_async
+from zzol_relay.base.background.callables import is_async_callable
 from zzol_relay.base.background.executors import run_to_completion
 from zzol_relay.base.background.loops import LoopHealth, repeat
 from zzol_relay.base.background.tasks import end_tasks, start_task
@@ -97,9 +97,8 @@ def with_hub(
             f"with_hub authenticates users by their Django sessions; to pass {name}, use get_relay().hub()"
         )
     for name, callback in (("snapshot", snapshot), ("info", info)):
-        if iscoroutinefunction(callback):
+        if iscoroutinefunction(callback) or is_async_callable(callback):
             raise ConfigurationError(f"{name} must be a plain def, not async def: it runs on a thread")
-    warn_if_async(snapshot=snapshot, info=info)
     alias = alias_of(using, streams[0])
     options |= {
         "origins": checked_origins(origins),

@@ -20,7 +20,7 @@ from django.http import HttpRequest, HttpResponse
 from django.urls import NoReverseMatch, include, re_path, reverse
 
 from zzol_relay.app import Relay
-from zzol_relay.base.background.callables import warn_if_async
+from zzol_relay.base.background.callables import refuse_async
 from zzol_relay.base.background.event_loop import has_greenlets_for_threads
 from zzol_relay.django.relays import get_relay
 
@@ -55,7 +55,7 @@ def dashboard_urls(
     users, and returns ``"admin"``, ``"readonly"``, or None to deny access. See ``Relay.dashboard`` for ``payloads`` and
     ``hidden_types``.
     """
-    warn_if_async(role=role)
+    refuse_async(role=role)
     served = _DashboardBridge(using, payloads, hidden_types)
 
     def view(request: HttpRequest, zzol_page: str = "", **captured: Any) -> HttpResponse:

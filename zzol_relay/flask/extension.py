@@ -16,7 +16,7 @@ from zzol_relay import migrations
 from zzol_relay.app import Relay
 from zzol_relay.app.adapters import log_loss
 from zzol_relay.app.internals import process_of
-from zzol_relay.base.background.callables import warn_if_async
+from zzol_relay.base.background.callables import is_async_callable, refuse_async
 from zzol_relay.base.config.settings import ENV_PREFIX, Settings, Stream
 from zzol_relay.base.errors import ConfigurationError, UnknownStreamError
 from zzol_relay.base.events.event import Event
@@ -120,7 +120,7 @@ class FlaskRelay:
         Each call runs in a new application context. Keep the listener fast, because it blocks the relay's event loop.
         """
         self._check_stream(stream)
-        _refuse_async(on_loss, "on_loss")
+        refuse_async(on_loss=on_loss)
 
         def decorate(listener: L) -> L:
             _check_listener(listener)
@@ -146,7 +146,8 @@ class FlaskRelay:
         upcast = options.pop("upcast", None)
 
         def decorate(handler: H) -> H:
-            _refuse_async(handler, f"the handler of consumer {name!r}")
+            if is_async_callable(handler):
+                raise ConfigurationError(f"with Flask, the handler of consumer {name!r} must be a plain def")
 
             def declare(lifecycle: Lifecycle) -> None:
                 register = lifecycle.relay.consumer(
@@ -250,14 +251,8 @@ def _settings_of(app: Flask) -> Settings:
     return Settings.load(**{name: value for name, value in options.items() if value is not None})
 
 
-def _refuse_async(function: object, role: str) -> None:
-    if inspect.iscoroutinefunction(function):
-        raise ConfigurationError(f"with Flask, {role} must be a plain def, not async def")
-    warn_if_async(**{role.removeprefix("a "): function})
-
-
 def _check_listener(listener: Listener) -> None:
-    _refuse_async(listener, "a listener")
+    refuse_async(listener=listener)
     try:
         inspect.signature(listener).bind(None, None)
     except TypeError:

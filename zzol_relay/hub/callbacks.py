@@ -8,9 +8,8 @@ import inspect
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, TypeVar
 
-from zzol_relay.base.background.callables import warn_if_async
+from zzol_relay.base.background.callables import refuse_async
 from zzol_relay.base.background.user_code import raise_if_stray
-from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.forwarding import Forward
 from zzol_relay.hub.rooms.publication import Render
@@ -39,12 +38,7 @@ class Callbacks:
     """A function per stream that parses a client's JSON into the input model, or raises ``InvalidEventError``."""
 
     def __post_init__(self) -> None:
-        for name in ("unsubscribe", "send"):
-            if inspect.iscoroutinefunction(getattr(self, name)):
-                raise ConfigurationError(
-                    f"{name} must be a plain def, not async def; to publish from it, call relay.publish_soon()"
-                )
-        warn_if_async(unsubscribe=self.unsubscribe, send=self.send, render=self.render)
+        refuse_async(unsubscribe=self.unsubscribe, send=self.send, render=self.render)
 
 
 async def result_of(callback: Callable[..., T | Awaitable[T]], *arguments: Any) -> T:

@@ -8,7 +8,7 @@ import inspect
 import time
 from collections.abc import Callable
 
-from zzol_relay.base.background.callables import warn_if_async
+from zzol_relay.base.background.callables import is_async_callable
 from zzol_relay.base.errors import BrokerError, ConfigurationError, InvalidEventError
 from zzol_relay.base.events.direct_fields import Fields, sender_fields
 from zzol_relay.base.events.event import MAX_TYPE, validate_name
@@ -51,11 +51,10 @@ class Forward:
             validate_name("type", self.type, MAX_TYPE)
         except InvalidEventError as error:
             raise ConfigurationError(f"Forward needs the type of its events: {error}") from None
-        if inspect.iscoroutinefunction(self.allow) or not (self.allow is None or callable(self.allow)):
+        if self.allow is not None and (not callable(self.allow) or is_async_callable(self.allow)):
             raise ConfigurationError(
                 "Forward's allow must be a plain def, not async def; for an async check, use a publish callback instead"
             )
-        warn_if_async(allow=self.allow)
 
 
 class Forwarded:

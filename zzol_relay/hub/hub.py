@@ -18,7 +18,7 @@ from typing import Any, Self
 
 from websockets.asyncio.server import ServerConnection
 
-from zzol_relay.base.background.callables import warn_if_async
+from zzol_relay.base.background.callables import refuse_async
 from zzol_relay.base.background.loop_calls import OwnerLoop, is_blocked, require_loop
 from zzol_relay.base.background.loop_origin import LoopOrigin
 from zzol_relay.base.background.loops import LoopHealth, repeat
@@ -637,7 +637,7 @@ class Hub:
         """
         if not self._presence.public:
             raise ConfigurationError("joins and leaves are not announced: create the hub with presence=True")
-        warn_if_async(presence_listener=listener)
+        refuse_async(presence_listener=listener)
         self._presence.listeners.append(listener)
 
     async def history(

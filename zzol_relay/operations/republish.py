@@ -14,7 +14,7 @@ from array import array
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 
-from zzol_relay.base.background.callables import warn_if_async
+from zzol_relay.base.background.callables import refuse_async
 from zzol_relay.base.batches import batched
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.audit import AuditStore
@@ -125,7 +125,7 @@ class Republisher:
         Raises ``BrokerUnavailableError`` if Redis is unavailable, in which case you should try again. Raises
         ``ConfigurationError`` if the deployment publishes to a different Redis.
         """
-        warn_if_async(progress=progress)
+        refuse_async(progress=progress)
         report = progress or (lambda so_far: None)
         start = _utc("since", since)
         end = self._store.now() if until is None else _utc("until", until)

@@ -17,7 +17,7 @@ An event passes through these modules on its way from ``record()`` to its stream
 These modules catch application mistakes during the first two steps:
 
 - ``repeated_ids`` builds the error for a duplicate event ID.
-- ``unflushed_keys`` warns about channel names like ``room:None``.
+- ``unflushed_keys`` refuses channel names like ``room:None``.
 - ``loop_locks`` refuses to wait for a lock if that would deadlock an event loop.
 - ``lock_waits`` warns when a channel stays locked while other transactions wait for it.
 - ``routed_sessions`` rejects a commit whose events and application data were written on different connections.

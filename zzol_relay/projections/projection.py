@@ -11,10 +11,9 @@ import functools
 import math
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence, ValuesView
-from types import CoroutineType
 from typing import Any, Generic, Self, TypeVar
 
-from zzol_relay.base.background.callables import warn_if_async
+from zzol_relay.base.background.callables import refuse_async
 from zzol_relay.base.background.loop_origin import LoopOrigin
 from zzol_relay.base.background.stopping import shield_from_cancel_scopes
 from zzol_relay.base.background.tasks import TaskSet, end_tasks, start_task
@@ -88,7 +87,7 @@ class Projection(Mapping[str, S]):
         publish: Callable[..., Awaitable[str]],
         database: Database | None = None,
     ) -> None:
-        warn_if_async(
+        refuse_async(
             apply=definition.apply,
             timers=definition.timers,
             on_change=definition.on_change,
@@ -305,17 +304,14 @@ class Projection(Mapping[str, S]):
         Raises:
             BrokerUnavailableError: The shard wasn't loaded in time, or the projection hasn't been started.
         """
+        refuse_async(until=until)
         self._shard(key).use(key)
 
         def is_ready() -> bool:
             loaded = self._shard(key).states is not None
             if not loaded or until is None:
                 return loaded
-            answer = key in self and until(self[key])
-            # Look at the answer first, because inspecting the function on every load would be slow.
-            if type(answer) is CoroutineType:
-                warn_if_async(until=until)
-            return bool(answer)
+            return key in self and bool(until(self[key]))
 
         if is_ready():
             return self.get(key)

@@ -8,19 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Self
 
-from zzol_relay.base.background.callables import warn_if_async
+from zzol_relay.base.background.callables import refuse_async
 from zzol_relay.base.background.loop_origin import LoopOrigin
 from zzol_relay.base.background.stopping import shield_from_cancel_scopes
 from zzol_relay.base.background.tasks import end_tasks, start_task
 from zzol_relay.base.background.user_code import CALLBACK_ERRORS
 from zzol_relay.base.config.settings import Settings, Stream
-from zzol_relay.base.errors import BrokerUnavailableError, ConfigurationError
+from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.entry import Entry, is_repeat
@@ -219,7 +218,7 @@ class Subscription:
         self.stream = feed.stream
         self.listener_errors = 0
         self._listeners = tuple(_checked(listener) for listener in listeners)
-        warn_if_async(on_loss=on_loss)
+        refuse_async(on_loss=on_loss)
         self._on_loss = on_loss
         self._by_shard = by_shard
         self._feed = feed
@@ -509,10 +508,5 @@ def is_behind(subscription: Subscription) -> bool:
 
 
 def _checked(listener: Listener) -> Listener:
-    if inspect.iscoroutinefunction(listener):
-        raise ConfigurationError(
-            f"a listener is called, not awaited: make {getattr(listener, '__name__', 'it')} a plain def. It can pass"
-            " the entries to a task of yours, for example through a queue"
-        )
-    warn_if_async(listener=listener)
+    refuse_async(listener=listener)
     return listener

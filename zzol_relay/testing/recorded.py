@@ -12,7 +12,7 @@ from typing import Any
 
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
-from zzol_relay.base.background.callables import warn_if_async
+from zzol_relay.base.background.callables import refuse_async
 from zzol_relay.base.events.event import Event
 from zzol_relay.outbox.recorder import RecordingListener
 from zzol_relay.testing.stored_data import JsonConverter, StoredData
@@ -54,7 +54,7 @@ class RecordedEvents(list[Event]):
 
     def matching(self, where: Callable[[Event], object] | None = None, /, **fields: Any) -> RecordedEvents:
         """Return the matching events. Raises ``TypeError`` for an unknown field."""
-        warn_if_async(where=where)
+        refuse_async(where=where)
         for name in fields:
             if name not in _FIELDS:
                 raise TypeError(f"{name!r} is not a field of Event; there are {', '.join(_FIELDS)}")

@@ -6,9 +6,7 @@ import functools
 import inspect
 from typing import Any
 
-from zzol_relay.base.log import get_logger
-
-_log = get_logger("zzol_relay")
+from zzol_relay.base.errors import ConfigurationError
 
 
 def without_partials(function: Any) -> Any:
@@ -27,19 +25,11 @@ def is_async_callable(function: object) -> bool:
     return inspect.iscoroutinefunction(inner if inspect.isroutine(inner) else type(inner).__call__)
 
 
-def warn_if_async(**callbacks: object) -> None:
-    """Warn about async callbacks that will be called but not awaited. Pass each one under its argument's name."""
+def refuse_async(**callbacks: object) -> None:
+    """Raise ``ConfigurationError`` for an async callback that nothing would await. Pass each by its argument's name."""
     for argument, callback in callbacks.items():
         if callable(callback) and is_async_callable(callback):
-            inner = without_partials(callback)
-            # Avoid repr(), which could reveal a partial's arguments or an object's fields.
-            named = inner if hasattr(inner, "__qualname__") else type(inner)
-            _warn_once(argument, f"{named.__module__}.{named.__qualname__}")
-
-
-@functools.lru_cache(maxsize=256)
-def _warn_once(argument: str, callback: str) -> None:
-    _log.warning(
-        "an async callback is never awaited, so its code won't run; make it a plain def",
-        extra={"argument": argument, "callback": callback},
-    )
+            raise ConfigurationError(
+                f"{argument} must be a plain def, not async def: it is never awaited, so its code wouldn't run. For"
+                " async work, let it start a task or fill a queue"
+            )

@@ -22,7 +22,7 @@ from sqlalchemy import Connection, Engine, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from zzol_relay.base.background.callables import warn_if_async
+from zzol_relay.base.background.callables import refuse_async
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.early_tables import EARLY, has_early_tables
@@ -105,7 +105,7 @@ def relay_table_names(settings: Settings) -> frozenset[str]:
 def _upgrade(
     connection: Connection, settings: Settings, to: str, progress: Callable[[str], None] | None, empty_redis: bool
 ) -> tuple[str, ...]:
-    warn_if_async(progress=progress)
+    refuse_async(progress=progress)
     revision = _read_revision(connection, settings)
     if revision == EARLY:
         from zzol_relay.conversion.steps import convert

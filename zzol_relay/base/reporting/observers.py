@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from zzol_relay.base import telemetry
-from zzol_relay.base.background.callables import warn_if_async
+from zzol_relay.base.background.callables import refuse_async
 from zzol_relay.base.interruptions import is_interruption
 from zzol_relay.base.log import get_logger
 
@@ -30,10 +30,10 @@ class Observers:
         self._observers = tuple(observers)
         self.errors = 0
         for observer in self._observers:
-            warn_if_async(observer=observer)
+            refuse_async(observer=observer)
 
     def add(self, observer: telemetry.Observer) -> None:
-        warn_if_async(observer=observer)
+        refuse_async(observer=observer)
         self._observers = (*self._observers, observer)
 
     def remove(self, observer: telemetry.Observer) -> None:

@@ -7,12 +7,10 @@ import functools
 import inspect
 from collections.abc import Callable
 from concurrent.futures import Future
-from enum import Enum
 from types import AsyncGeneratorType, GeneratorType
 from typing import Any, TypeGuard
 
-from zzol_relay.base.errors import InvalidEventError, RelayError
-from zzol_relay.base.events.event import MAX_TYPE, validate_name
+from zzol_relay.base.errors import RelayError
 from zzol_relay.base.log import Once, get_logger
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.redis.group import NewerVersion, Received
@@ -127,52 +125,6 @@ class UndeclaredTypes:
                 "event_id": entry.event_id,
             },
         )
-
-
-def warn_of_flask_session(consumer: Consumer) -> None:
-    """Warn if ``session_class`` is Flask-SQLAlchemy's session, whose constructor takes ``db`` instead of an engine.
-
-    A subclass that overrides the constructor may work, so it doesn't trigger the warning.
-    """
-    chosen = consumer.session_class
-    if chosen is not None and getattr(chosen.__init__, "__module__", None) == "flask_sqlalchemy.session":
-        _log.warning(
-            "the session of Flask-SQLAlchemy does not work as a session_class, so each event fails;"
-            " declare the consumer with zzol_relay.flask.FlaskRelay",
-            extra={"consumer": consumer.name},
-        )
-
-
-def warn_of_impossible_types(consumer: Consumer) -> None:
-    """Warn about event types in ``types`` and ``versions`` that no event can match.
-
-    This logs instead of raising because the application must still be able to start.
-    """
-    log_fields = {"consumer": consumer.name}
-    if consumer.types is not None and not consumer.types:
-        _log.warning("types is empty, so the consumer handles no event; leave it out to handle all", extra=log_fields)
-    for declared in sorted({*(consumer.types or ()), *consumer.versions}, key=repr):
-        advice = _advice_for(declared)
-        if advice:
-            _log.warning(
-                "a consumer names a type that no event can have, so it does not get the events that you mean",
-                extra={**log_fields, "type": repr(declared), "cure": advice},
-            )
-
-
-def _advice_for(declared: object) -> str:
-    """Return advice on fixing a declared event type, or '' if the type is valid."""
-    if not isinstance(declared, str):
-        return "write its .value, or use a StrEnum" if isinstance(declared, Enum) else "write the type as a string"
-    if "*" in declared:
-        return "there are no patterns; list each type, or leave out types and look at event.type"
-    if "," in declared:
-        return 'give each type its own string, as in types=["a", "b"]'
-    try:
-        validate_name("type", declared, MAX_TYPE)
-    except InvalidEventError as error:
-        return error.reason
-    return ""
 
 
 def _is_unfinished(result: Any) -> bool:

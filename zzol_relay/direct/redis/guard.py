@@ -23,6 +23,7 @@ from zzol_relay.base.background.loop_timer import loop_timeout
 from zzol_relay.base.background.per_loop import PerLoop
 from zzol_relay.base.background.tasks import TaskSet, start_task
 from zzol_relay.base.background.thread_pool import ThreadPool
+from zzol_relay.base.config.parsing.times import Duration, to_seconds
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerUnavailableError, GuardBusyError, InvalidEventError
 from zzol_relay.base.events.event import validate_name, validate_text
@@ -77,20 +78,20 @@ class Guards:
         self._cleanup_tasks = TaskSet()
 
     def guard(
-        self, name: str, event_id: uuid.UUID | str, *, wait: float | None = None
+        self, name: str, event_id: uuid.UUID | str, *, wait: Duration | None = None
     ) -> AbstractAsyncContextManager[bool]:
         """Return a context manager that takes the lock and yields True, or yields False if the effect already ran."""
         validate_name("guard", name)
         text = str(event_id)
         if text == "None":
-            _log.warning(
-                "a guard has no event ID, so it treats all such calls as one event and skips the later ones",
-                extra={"guard": name},
+            raise InvalidEventError(
+                "event_id", "it is None, so all such calls would count as one event; pass a recorded event's ID"
             )
         validate_text("event_id", text)
         if "}" in text:
             raise InvalidEventError("event_id", f"{text!r} contains '}}', which a Redis Cluster would misread")
-        return self._guard(name, text, self._lease + 1.0 if wait is None else wait)
+        seconds = self._lease + 1.0 if wait is None else to_seconds("wait", wait, unlimited=True)
+        return self._guard(name, text, seconds)
 
     async def close(self, deadline: float = math.inf) -> None:
         """Wait for this event loop's pending completion markers and lock releases, then close every connection.

@@ -12,7 +12,7 @@ from typing import Any
 import centrifuge
 import orjson
 
-from zzol_relay.base.background.callables import warn_if_async
+from zzol_relay.base.background.callables import refuse_async
 from zzol_relay.hub.wire.codes import ErrorCode, RefusedError
 from zzol_relay.loadtest.game.channel import Channel
 from zzol_relay.loadtest.game.log import Membership
@@ -194,7 +194,7 @@ class Connection:
         Raises ``UnansweredError`` on timeout, or ``ConnectionError`` if the player may have missed the event while
         disconnected.
         """
-        warn_if_async(where=where)
+        refuse_async(where=where)
         name = self._main_channel.name if name is None else name
         what = "message" if type_ is None else repr(type_)
         reloads = self._reloads_in(name)

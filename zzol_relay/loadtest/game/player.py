@@ -11,7 +11,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any
 
-from zzol_relay.base.background.callables import warn_if_async
+from zzol_relay.base.background.callables import is_async_callable
 from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.loadtest.game.browser import Browser, HandshakeHeaders
 from zzol_relay.loadtest.game.connection import Connection
@@ -357,9 +357,8 @@ class Player:
         Raises:
             TypeError: The function is async.
         """
-        if not callable(function) or inspect.iscoroutinefunction(function):
+        if not callable(function) or is_async_callable(function):
             raise TypeError(_NOT_ASYNC)
-        warn_if_async(function=function)
         self._watcher = function
 
     @contextlib.contextmanager

@@ -72,11 +72,10 @@ def read_limit(name: str, value: object, *, whole: bool) -> Any:
     return read(name, value, Annotated[int if whole else float, Meta(extra={"unit": unit})])
 
 
-def duration(value: object) -> float:
+def duration(value: object, *, negative: bool = False) -> float:
     """Convert a duration such as ``90``, ``500ms``, ``15 min``, ``1h30m`` or a ``timedelta`` to seconds."""
-    if isinstance(value, datetime.timedelta):
-        return value.total_seconds()
-    if (seconds := _number(value)) is not None and seconds >= 0:
+    seconds = value.total_seconds() if isinstance(value, datetime.timedelta) else _number(value)
+    if seconds is not None and (seconds >= 0 or negative):
         return seconds
     word = _word(value)
     parts = re.findall(rf"({_DECIMAL}) *([a-z]+) *", word)

@@ -1,0 +1,49 @@
+"""Convert the durations and moments that the API accepts as arguments."""
+
+from __future__ import annotations
+
+import math
+from datetime import datetime, timedelta
+
+from zzol_relay.base.config.parsing.values import duration
+from zzol_relay.base.errors import ConfigurationError
+
+Duration = float | str | timedelta
+"""A number of seconds, a ``timedelta``, or text such as ``"2h"``."""
+Moment = float | datetime
+"""A Unix time in seconds, or a ``datetime`` with a time zone."""
+
+
+def to_seconds(name: str, value: Duration, *, unlimited: bool = False, negative: bool = False) -> float:
+    """Convert the argument ``name`` to seconds, or raise ``ConfigurationError``.
+
+    With ``unlimited``, the value may be ``math.inf``. With ``negative``, it may be below zero.
+    """
+    try:
+        seconds = duration(value, negative=negative)
+    except ConfigurationError as error:
+        raise ConfigurationError(f"{name}: {error}") from None
+    return _checked(name, seconds, unlimited)
+
+
+def to_timestamp(name: str, value: Moment, *, unlimited: bool = False) -> float:
+    """Convert the argument ``name`` to a Unix time, or raise ``ConfigurationError``.
+
+    With ``unlimited``, the value may be ``math.inf``.
+    """
+    if isinstance(value, datetime):
+        if value.utcoffset() is None:
+            raise ConfigurationError(f"{name}: the datetime has no time zone; use one, as in datetime.now(UTC)")
+        return value.timestamp()
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        raise ConfigurationError(
+            f"{name}: must be a Unix time or a datetime with a time zone, not {type(value).__name__}; write, for"
+            " example, datetime.now(UTC) + timedelta(hours=2)"
+        )
+    return _checked(name, value, unlimited)
+
+
+def _checked(name: str, seconds: float, unlimited: bool) -> float:
+    if math.isfinite(seconds) or (unlimited and seconds == math.inf):
+        return seconds
+    raise ConfigurationError(f"{name}: must be finite, not {seconds}")
