@@ -14,6 +14,7 @@ from zzol_relay.base.events.client_info import ClientInfo
 from zzol_relay.hub import Member, Snapshot
 from zzol_relay.hub.control import directives
 from zzol_relay.hub.presence import presence
+from zzol_relay.hub.redis import registry
 from zzol_relay.hub.redis.history import HistoryReader
 from zzol_relay.hub.rooms import recovery
 
@@ -30,14 +31,14 @@ async def test_a_room_that_asks_who_is_there_is_looked_at_once(command, serve, c
     near, far = await connect(here, users(100)), await connect(there, users(150))
     await ask_all(near + far, "subscribe")
     await until(lambda: len(here.relay.clients.members("room:A")) == 250)
-    looks, owner = spy(monkeypatch, presence, "_info"), spy(monkeypatch, type(here.hub._registry), "_is_remote_hub")
+    looks, reads = spy(monkeypatch, presence, "_info"), spy(monkeypatch, registry, "present")
     answers = await ask_all(near, command)
     if command == "presence":
         everybody = {wire.id: {"client": wire.id, "user": wire.user} for wire in near + far}
         assert answers == [{"presence": everybody}] * 100
     else:
         assert answers == [{"num_clients": 250, "num_users": 150}] * 100
-    assert looks.call_count + owner.call_count <= 3 * 250
+    assert looks.call_count + 250 * reads.call_count <= 3 * 250
 
 
 @pytest.mark.extended

@@ -239,11 +239,6 @@ class Directives:
             if not await self._blocks.put(directive, b"1", until):
                 text = f"there are {MAX_RECORDS} blocks already; let blocks end sooner"
                 raise RefusedError(text, ErrorCode.LIMIT_EXCEEDED)
-            if name is None:
-                # Hubs running older releases don't understand blocks, so send a Disconnect too.
-                await self._registry.announce(
-                    Disconnect(directive.user, None, CloseCode.FORCE_DISCONNECT.value, _BLOCKED)
-                )
             await asyncio.gather(
                 *[
                     self._subscription_table.remove(Directive(_FORGET, user=directive.user, channel=each))

@@ -172,8 +172,6 @@ class Presence:
     async def follow(self, on_directives: Callable[[Sequence[Disconnect | Directive]], None]) -> None:
         """Wait briefly for announcements, and dispatch any that arrive."""
         news = await self._registry.news(everywhere=bool(self.listeners))
-        if self._registry.owes_copies:
-            self._wake.set()
         on_directives([each for each in news if not isinstance(each, PresenceChange)])
         changes = [each for each in news if self.public and isinstance(each, PresenceChange)]
         by_room: dict[Room, list[PresenceChange]] = {}

@@ -9,7 +9,5 @@
 6. ``directory`` lets operators list hubs and their members.
 7. ``consumer_progress`` reads which entries a consumer has acknowledged, for use in snapshots.
 
-A *legacy hub* runs a release that predates per-shard member tables (see ``member_table``).
-
 The Lua scripts are ``quiet_channels.lua``, ``registry.lua``, ``user_table.lua`` and ``inbox.lua``.
 """

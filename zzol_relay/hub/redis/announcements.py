@@ -22,7 +22,7 @@ from zzol_relay.base.redis.connections.async_client import Command
 from zzol_relay.base.redis.connections.errors import error_code
 from zzol_relay.base.redis.connections.node_clients import NodeClients, NodeTasks
 from zzol_relay.base.redis.connections.url import Address
-from zzol_relay.hub.redis.member_table import is_legacy_hub, main_table
+from zzol_relay.hub.redis.member_table import main_table
 
 _log = get_logger("zzol_relay.hub")
 
@@ -145,7 +145,6 @@ class AnnouncementReader:
     """Reads announcements from a changing set of tables. A new table is picked up within ``block`` seconds."""
 
     def __init__(self, settings: Settings, block: float) -> None:
-        self._main = main_table(settings.key_prefix)
         self._block = block
         self._clients = NodeClients(settings)
         self._one_slot_at_a_time = self._clients.cluster
@@ -233,15 +232,13 @@ class AnnouncementReader:
     def _decode_or_skip(self, cursor: _Cursor, entry_id: bytes, fields: Sequence[bytes]) -> Announcement | None:
         """Decode an entry, or log and skip it. The cursor has advanced, so raising would lose the rest of the batch."""
         try:
-            return self._decode(cursor.table, cursor.latest_add_time(entry_id), *fields)
+            return self._decode(cursor.latest_add_time(entry_id), *fields)
         except Exception as error:
             extra = {"key": f"{cursor.table}:news", "id": entry_id.decode(), "error": type(error).__name__}
             _log.warning("an announcement of another process could not be read, and is skipped", extra=extra)
             return None
 
-    def _decode(
-        self, table: str, latest_add_time: float, kind: bytes, value: bytes, *rest: bytes
-    ) -> Announcement | None:
+    def _decode(self, latest_add_time: float, kind: bytes, value: bytes, *rest: bytes) -> Announcement | None:
         if kind == b"order":
             directive = msgspec.json.decode(value, type=Directive)
             if not rest:
@@ -255,10 +252,8 @@ class AnnouncementReader:
             return Disconnect(user, written.client, written.code, written.reason, written.id)
         if kind in (b"join", b"leave"):
             info = msgspec.json.decode(value, type=ClientInfo)
-            # Ignore current hubs' joins and leaves in the main table: they are duplicates written for legacy hubs.
-            if table != self._main or is_legacy_hub(info.hub):
-                late = msgspec.json.decode(value, type=_Delay).late_ms / 1000
-                return PresenceChange(rest[1].decode(), kind == b"join", info, at=latest_add_time - late)
+            late = msgspec.json.decode(value, type=_Delay).late_ms / 1000
+            return PresenceChange(rest[1].decode(), kind == b"join", info, at=latest_add_time - late)
         return None
 
 

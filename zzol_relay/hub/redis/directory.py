@@ -19,7 +19,6 @@ from zzol_relay.hub.redis.announcements import Disconnect, announcement
 from zzol_relay.hub.redis.member_table import (
     PresenceLayout,
     alive_hubs,
-    is_legacy_hub,
     listed_layouts,
     main_table,
     pairs,
@@ -48,13 +47,9 @@ class HubDirectory:
 
     def channels(self, first: int, count: int) -> tuple[int, list[tuple[str, int]]]:
         """Return the number of occupied channels, and one page of (channel, member count) pairs, largest first."""
-        layouts, has_legacy_hub = self._in_use()
-        # Each layout contains all of its stream's members, so one layout per stream is enough. While a legacy hub is
-        # running, only the main table is complete.
-        newest = {layout.stream: layout for layout in layouts}.values()
-        tables = [self._main]
-        if not has_legacy_hub:
-            tables = [key for each in newest for key in each.tables(self._prefix)]
+        # Each layout contains all of its stream's members, so one layout per stream is enough.
+        newest = {layout.stream: layout for layout in self._layouts_in_use()}.values()
+        tables = [key for each in newest for key in each.tables(self._prefix)]
         end = first + count
         replies = self._run({
             table: (("ZCARD", f"{table}:channels"), ("ZRANGE", f"{table}:channels", 0, end - 1, "REV", "WITHSCORES"))
@@ -65,20 +60,17 @@ class HubDirectory:
         return sum(total for total, _ in replies), [(channel, members) for members, channel in largest]
 
     def members(self, channel: str) -> list[ClientInfo]:
-        layouts, has_legacy_hub = self._in_use()
-        tables = [self._main] if has_legacy_hub else []
-        tables += [each.table(self._prefix, channel) for each in layouts if each.stream == channel.partition(":")[0]]
+        stream = channel.partition(":")[0]
+        tables = [each.table(self._prefix, channel) for each in self._layouts_in_use() if each.stream == stream]
         replies = self._run({table: (*read_hubs(table), ("HGETALL", f"{table}:channel:{channel}")) for table in tables})
         return list({each.client: each for reply in replies for each in present(*reply)}.values())
 
     def announce(self, disconnect: Disconnect) -> None:
         self._run({self._main: (announcement(self._prefix, disconnect),)})
 
-    def _in_use(self) -> tuple[list[PresenceLayout], bool]:
-        """Return the layouts in use, and whether a legacy hub is alive."""
-        ((now, hubs, listed),) = self._run({self._main: (*read_hubs(self._main), read_layouts(self._prefix))})
-        layouts = [layout for layout, used in listed_layouts(now, listed).items() if used]
-        return layouts, any(map(is_legacy_hub, alive_hubs(now, hubs)))
+    def _layouts_in_use(self) -> list[PresenceLayout]:
+        ((now, listed),) = self._run({self._main: (("TIME",), read_layouts(self._prefix))})
+        return [layout for layout, used in listed_layouts(now, listed).items() if used]
 
     def _run(self, commands: dict[str, Sequence[Command]]) -> list[list[Any]]:
         """Run the commands with one request per server, and return the replies grouped by table."""

@@ -4,8 +4,7 @@ A *table* is a group of Redis keys, listed in ``registry.lua``. Each shard has a
 cluster slot. The table also holds its hubs' heartbeats and its join and leave announcements, so updating it never
 involves another slot.
 
-The *main table* lists all hubs. *Legacy hubs* (see ``is_legacy_hub``) predate the per-shard tables, and store all
-their members in the main table.
+The *main table* lists all hubs, and has no members.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ _LAYOUT_TTL_SECONDS = 15.0
 _MAX_TRANSIENT_CLIENTS = 50
 """Maximum number of *transient* clients (those that join and leave between two writes) to announce per write."""
 _HUB_ID_PREFIX = "s"
-"""Distinguishes current hub IDs from legacy ones, which consist only of hexadecimal digits."""
+"""Release 1.11 looks for a hub's members in the main table unless the hub's ID has this prefix."""
 
 _versions = itertools.count(1)
 
@@ -222,10 +221,6 @@ def main_table(prefix: str) -> str:
 
 def new_hub_id() -> str:
     return _HUB_ID_PREFIX + secrets.token_hex(6)
-
-
-def is_legacy_hub(hub: str) -> bool:
-    return not hub.startswith(_HUB_ID_PREFIX)
 
 
 def read_hubs(table: str) -> tuple[Command, Command]:

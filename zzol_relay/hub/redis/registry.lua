@@ -1,5 +1,4 @@
 -- Write a hub's heartbeat, joins and leaves to one member table, and remove the members of a dead hub.
--- Legacy hubs also write to the main table, so its key format must not change.
 --
 -- KEYS  1 sorted set: the time at which each hub's heartbeat expires. Its name is the prefix of all other keys:
 --         :versions           hash: the version of each hub's last write

@@ -1,15 +1,13 @@
 """Share a hub's heartbeat, members and announcements with other hubs through Redis.
 
-A member is stored and announced in the table for its channel's shard (see ``member_table``). It is also copied to any
-other table in which hubs currently look for it: the table for a different shard count during resharding, and the main
-table while a legacy hub is running.
+A member is stored and announced in the table for its channel's shard (see ``member_table``). During resharding, it is
+also copied to the table for the other shard count, in which some hubs still look for it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import functools
-import math
 import secrets
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -28,17 +26,14 @@ from zzol_relay.hub.redis.announcements import (
     AnnouncementReader,
     Directive,
     Disconnect,
-    PresenceChange,
     announcement,
 )
 from zzol_relay.hub.redis.member_sweeper import MemberSweeper
 from zzol_relay.hub.redis.member_table import (
-    LIFETIME_SECONDS,
     MemberKey,
     MemberTable,
     PresenceLayout,
     alive_hubs,
-    is_legacy_hub,
     listed_layouts,
     main_table,
     new_hub_id,
@@ -132,7 +127,7 @@ class HubRegistry:
         self._began_at = time.monotonic()
         self._unwatched_at = self._began_at
         self._members: dict[MemberKey, ClientInfo] = {}
-        self._main = MemberTable(main_table(self._prefix), self._hub, None, announces=self.announces)
+        self._main = MemberTable(main_table(self._prefix), self._hub, None, announces=False)
         self._tables = {self._main.key: self._main}
         self._writing: set[str] = set()
         # This hub's layouts with the time it adopted each, and the layouts in which it announces joins and leaves.
@@ -141,14 +136,9 @@ class HubRegistry:
         # State learned from the last heartbeat.
         self._listed: dict[PresenceLayout, bool] = {}
         self._sweeps = False
-        self._legacy_hub_seen_at = -math.inf
-        self._has_legacy_hub = False
-        # Where members are stored: in these layouts for each stream, and optionally in the main table.
+        # The layouts in which each stream's members are stored.
         self._layouts: dict[str, list[PresenceLayout]] = {}
-        self._copies_to_main = False
         self._all_tables: list[str] = []
-        self._recent: set[MemberKey] = set()
-        """Members that have joined since the last heartbeat."""
 
     def new_client_id(self, transport: str = _WEBSOCKET) -> str:
         """Return a new client ID. It includes the hub ID and any non-WebSocket transport, for operators to see."""
@@ -157,21 +147,12 @@ class HubRegistry:
 
     # Writing
 
-    @property
-    def owes_copies(self) -> bool:
-        """Whether a legacy hub has appeared since the last ``write``, so members must be copied to the main table."""
-        return self._has_legacy_hub and not self._copies_to_main
-
     def put(self, member_key: MemberKey, info: ClientInfo | None) -> None:
         """Add or update a member, or remove it if ``info`` is None. The next ``write`` sends the change to Redis."""
         if info is not None:
-            if member_key not in self._members:
-                self._recent.add(member_key)
             self._members[member_key] = info
         elif self._members.pop(member_key, None) is None:
             return
-        else:
-            self._recent.discard(member_key)
         for table in self._tables_to_write(member_key[1]):
             table.put(member_key, info, announce=table.announces)
 
@@ -240,18 +221,14 @@ class HubRegistry:
             limit = max(10, min(_MAX_CHANGES_PER_SCRIPT, _CHANGES_PER_ROUND_TRIP // busy_tables))
             writes = [self._next_write(table, limit, report) for table in tables]
             reads: tuple[Command, ...] = ()
-            recent: set[MemberKey] = set()
             if report and self._main in tables:
                 reads = (*read_hubs(self._main.key), read_layouts(self._prefix))
-                recent = set(self._recent)
             replies = await self._writer.run(node, *[command for command, _ in writes], *reads)
             again = [table.written(reply) for table, reply in zip(tables, replies, strict=False)]
         finally:
             self._writing -= mine
         if reads:
             self._record_other_hubs(*replies[len(tables) :])
-            if self._copies_to_main or not self._has_legacy_hub:
-                self._recent -= recent
         return any(again) or any(more for _, more in writes)
 
     def _next_write(self, table: MemberTable, limit: int, report: HubReport | None) -> tuple[Command, bool]:
@@ -262,13 +239,7 @@ class HubRegistry:
 
     def _record_other_hubs(self, now: Sequence[Any], hubs: Sequence[Any], layouts: Sequence[Any]) -> None:
         self._listed = listed_layouts(now, layouts)
-        # A dead legacy hub still counts until its members have been removed.
-        if any(is_legacy_hub(hub) for hub, _ in pairs(hubs)):
-            self._legacy_hub_seen_at = time.monotonic()
-        # Remember a legacy hub for a while, in case it is only missing because Redis was emptied.
-        self._has_legacy_hub = time.monotonic() - self._legacy_hub_seen_at < LIFETIME_SECONDS
-        candidates = sorted(hub for hub in alive_hubs(now, hubs) if not is_legacy_hub(hub))
-        self._sweeps = self._hub in candidates[:_SWEEPERS]
+        self._sweeps = self._hub in sorted(alive_hubs(now, hubs))[:_SWEEPERS]
         if not self._sweeps:
             self._sweeper.forget()
 
@@ -287,12 +258,10 @@ class HubRegistry:
             layouts.setdefault(layout.stream, []).append(layout)
         self._tables = {key: table for key, table in self._tables.items() if table is self._main or not table.unused}
 
-        has_same_layouts = layouts == self._layouts and announcing == self._announcing
-        if has_same_layouts and self._copies_to_main == self._has_legacy_hub:
+        if layouts == self._layouts and announcing == self._announcing:
             return False
         self._layouts = layouts
         self._announcing = announcing
-        self._copies_to_main = self._has_legacy_hub
         self._all_tables = [key for layout in sorted(used) for key in layout.tables(self._prefix)]
         self._empty_other_tables(used)
         self._add_missing_copies(now)
@@ -313,8 +282,7 @@ class HubRegistry:
     def _empty_other_tables(self, used: Collection[PresenceLayout]) -> None:
         """Remove our members from unused tables, and update whether the remaining tables announce."""
         for table in self._tables.values():
-            stays_in_use = table.layout in used or (table is self._main and self._copies_to_main)
-            if stays_in_use:
+            if table.layout is not None and table.layout in used:
                 table.set_announces(self._announces_in(table.layout))
             else:
                 for member_key in tuple(table.members):
@@ -324,20 +292,15 @@ class HubRegistry:
         for member_key, info in self._members.items():
             for table in self._tables_to_write(member_key[1]):
                 if member_key not in table.members:
-                    # Announce recent joins, because the legacy hub may have started listening at any time since our
-                    # last heartbeat.
-                    is_news = table is self._main and table.announces and member_key in self._recent
-                    table.put(member_key, info, announce=is_news)
+                    table.put(member_key, info, announce=False)
                     table.occupied_since = min(table.occupied_since, now - _LOOKBACK_SECONDS)
 
-    def _announces_in(self, layout: PresenceLayout | None) -> bool:
-        """Return whether joins and leaves are announced in this layout, or in the main table if ``layout`` is None."""
-        if layout is None:
-            return self.announces
+    def _announces_in(self, layout: PresenceLayout) -> bool:
+        """Return whether joins and leaves are announced in this layout."""
         return self.announces and layout in self._announcing and layout.stream not in self._silent
 
     def _tables_to_write(self, channel: str) -> list[MemberTable]:
-        found = [self._main] if self._copies_to_main else []
+        found = []
         for layout in self._layouts.get(channel.partition(":")[0], ()):
             key = layout.table(self._prefix, channel)
             if key not in self._tables:
@@ -349,8 +312,7 @@ class HubRegistry:
 
     def tables_of(self, channel: str) -> tuple[str, ...]:
         """Return the tables in which other hubs may store the channel's members."""
-        keys = [layout.table(self._prefix, channel) for layout in self._layouts.get(channel.partition(":")[0], ())]
-        return (self._main.key, *keys) if self._has_legacy_hub else tuple(keys)
+        return tuple(layout.table(self._prefix, channel) for layout in self._layouts.get(channel.partition(":")[0], ()))
 
     async def remote_versions(self, tables: Sequence[str]) -> dict[tuple[str, str], bytes | None]:
         """Return the other hubs' write versions by (table, hub). An unchanged version means unchanged members."""
@@ -358,9 +320,7 @@ class HubRegistry:
         for table in tables:
             now, hubs, versions = await self._read(table, "versions")
             written = dict(pairs(versions))
-            found |= {
-                (table, hub): written.get(hub) for hub in alive_hubs(now, hubs) if self._is_remote_hub(table, hub)
-            }
+            found |= {(table, hub): written.get(hub) for hub in alive_hubs(now, hubs) if hub != self._hub}
         return found
 
     async def members(self, tables: Sequence[str], channel: str) -> list[ClientInfo]:
@@ -368,7 +328,7 @@ class HubRegistry:
         found = []
         for table in tables:
             replies = await self._read(table, f"channel:{channel}")
-            found += [each for each in present(*replies) if self._is_remote_hub(table, each.hub)]
+            found += [each for each in present(*replies) if each.hub != self._hub]
         return found
 
     async def announce(self, directive: Disconnect | Directive) -> None:
@@ -391,18 +351,10 @@ class HubRegistry:
                     for key, table in self._tables.items()
                     if table.members and table.layout and table.layout.stream not in self._silent
                 } | tables
-        news = await self._news.read(tables)
-        if any(isinstance(each, PresenceChange) and is_legacy_hub(each.info.hub) for each in news):
-            # Note the legacy hub now: a client that receives this join may query presence before our next heartbeat.
-            self._has_legacy_hub = True
-            self._legacy_hub_seen_at = time.monotonic()
-        return news
+        return await self._news.read(tables)
 
     async def _run_at_main(self, *commands: Command) -> list[Any]:
         return await self._reader.run_at(self._main.key, *commands)
 
     async def _read(self, table: str, name: str) -> list[Any]:
         return await self._reader.run_at(table, *read_hubs(table), ("HGETALL", f"{table}:{name}"))
-
-    def _is_remote_hub(self, table: str, hub: str) -> bool:
-        return is_legacy_hub(hub) if table == self._main.key else hub != self._hub
