@@ -79,10 +79,6 @@ class OpenTransaction:
     """While this is the connection's last command, all of ``events`` still have their rows."""
     _staged_valid_at: object | None = None
     """While this is the connection's last command, all of ``_staged`` still have their rows."""
-    _locks_valid_at: object | None = None
-    """While this is the connection's last command, the transaction still holds the locks of ``_locked_channels``."""
-    _locked_channels: Collection[str] = ()
-    """The channels that our most recent write locked."""
 
     @contextmanager
     def statements(self) -> Iterator[None]:
@@ -113,30 +109,16 @@ class OpenTransaction:
         undisturbed = not self.events or self._events_are_valid()
         write()
         self.events += events
-        self._remember_locks(events)
         # Another task that shares the connection may have sent a ROLLBACK between the INSERTs of two events.
         may_be_interleaved = self.connection.dialect.is_async and len(self.events) > 1
-        self._events_valid_at = self._locks_valid_at if undisturbed and not may_be_interleaved else None
+        self._events_valid_at = last_command(self.connection) if undisturbed and not may_be_interleaved else None
 
     def schedule(self, row: OutgoingEvent, at: datetime | timedelta) -> None:
-        """Write a scheduled event. Its channel stays locked until the commit, like that of any other event."""
+        """Write a scheduled event. This doesn't lock its channel."""
         undisturbed = self._events_are_valid()
-        if row.event.ordered and not self._holds_lock(row.event.channel):
-            with self.held_channels.acquiring([row]) as channels:
-                self.loop_locks.before_lock(channels)
-                self.scheduled.lock_channel(self.connection, row.event.channel)
         self.scheduled.add(self.connection, row, at)
-        self._remember_locks([row])
         may_be_interleaved = self.connection.dialect.is_async
-        self._events_valid_at = self._locks_valid_at if undisturbed and not may_be_interleaved else None
-
-    def _remember_locks(self, written: Sequence[OutgoingEvent]) -> None:
-        self._locked_channels = {row.event.channel for row in written}
-        self._locks_valid_at = last_command(self.connection)
-
-    def _holds_lock(self, channel: str) -> bool:
-        """Return whether our last write locked the channel, with no later command that could have rolled it back."""
-        return channel in self._locked_channels and self._is_last_command(self._locks_valid_at)
+        self._events_valid_at = last_command(self.connection) if undisturbed and not may_be_interleaved else None
 
     def add_at_commit(self, row: OutgoingEvent) -> None:
         """Stage an event for ``finish`` to write to the outbox."""

@@ -181,7 +181,6 @@ def prepare_work(engine: Engine, producer: Relay, client: redis.Redis) -> None:
         producer.record(connection, "room:old", "t", at=timedelta(0))
         connection.exec_driver_sql("UPDATE zzol_outbox_scheduled SET due_at = NULL, ended_at = '2020-01-01'")
         producer.record(connection, "room:due", "t", at=timedelta(0))
-        connection.exec_driver_sql("DELETE FROM zzol_outbox_channel WHERE channel = 'room:due'")
         producer.record(connection, Event("room:refused", "t", event_id=poisoned.event_id), at=timedelta(0))
 
 
@@ -293,6 +292,8 @@ def test_the_documented_privileges_fit_an_operator(make_user, engine, producer, 
                     " VALUES (:key, '', UTC_TIMESTAMP(), UTC_TIMESTAMP())", key=KEY)  # fmt: skip
     # A hub is alive. Without one, the dashboard does not count channels.
     redis_client.zadd("zzol:{hubs}", {"a-hub": 2**50})
+    with producer.begin(engine) as connection:
+        timer = producer.record(connection, "room:A", "t", at=timedelta(hours=1))
     user = make_user("operator")
     relay = make_relay(user.engine, [], redis_url=user.redis_url, start=False)
     relay.ping_redis()
@@ -317,7 +318,7 @@ def test_the_documented_privileges_fit_an_operator(make_user, engine, producer, 
         visitor = Visitor(port)
         visitor.log_in()
         assert visitor.get("/scheduled").status == 200
-        assert visitor.post("/scheduled/cancel", {"id": str(events[0].event_id)}).status == 409
+        assert visitor.post("/scheduled/cancel", {"id": str(timer.event_id)}).status == 303
         for page in ("/", "/dead-letters", "/consumer-dead-letters", "/audit", f"/events/{events[3].event_id}"):
             assert visitor.get(page).status == 200, page
         assert visitor.get("/websockets").status == 200

@@ -117,6 +117,7 @@ def test_open_transactions_delay_only_their_own_channels(relay_tables, make_rela
     monkeypatch.setattr("zzol_relay.outbox.scheduled.sql.due_events.BATCH", 2)
     relay = make_relay(engine, start=False)
     ids = [schedule(relay, engine, n, channel=f"room:open-{key}") for n, key in enumerate("aaaabbc")]
+    execute(engine, "INSERT INTO zzol_outbox_channel VALUES ('room:open-a', 0)")
     with Session(engine) as session, ThreadPoolExecutor(1) as pool:
         relay.record(session, "room:open-a", "t")
         assert relay.cancel(session, ids[4])

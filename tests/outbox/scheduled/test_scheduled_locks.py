@@ -35,6 +35,11 @@ def schedule(relay: Any, engine: Any, *channels: str, at: timedelta = NOW) -> li
         return [relay.record(session, channel, "t", n, at=at).event_id for n, channel in enumerate(channels)]
 
 
+def create_counters(engine: Any, *channels: str) -> None:
+    for channel in channels:
+        execute(engine, "INSERT INTO zzol_outbox_channel VALUES (:channel, 0)", channel=channel)
+
+
 def test_a_relay_that_freezes_before_any_command_holds_no_lock(relay, engine, monkeypatch):
     schedule(relay, engine, "room:A", "room:B", "room")
     (cancelled,) = schedule(relay, engine, "room:C", at=timedelta(hours=1))
@@ -101,6 +106,7 @@ def test_a_batch_keeps_sequences_and_fields_beside_locked_channels(relay, engine
 def test_a_busy_channel_does_not_wait_for_those_of_an_open_transaction(relay, engine, redis_client, monkeypatch):
     stuck = [f"room:stuck-{n}" for n in range(30)]
     schedule(relay, engine, *stuck, "room:writers")
+    create_counters(engine, *stuck, "room:writers")
     store, turns = relay._process.scheduled._store, []
     record_when_free = store.record_when_free
     monkeypatch.setattr("zzol_relay.outbox.scheduled.job._LATE_WARNING_SECONDS", 0.0)
@@ -139,17 +145,20 @@ def test_a_scheduled_event_queues_for_a_channel_that_is_never_free(relay, engine
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-def test_a_counter_that_an_open_transaction_is_creating_delays_only_its_channel(relay, engine):
+def test_a_counter_that_an_open_transaction_is_creating_delays_only_its_channel(relay, engine, monkeypatch):
+    monkeypatch.setattr("zzol_relay.outbox.scheduled.job._LATE_WARNING_SECONDS", 0.0)
     schedule(relay, engine, "room:A", "room:B", "room:C")
-    execute(engine, "DELETE FROM zzol_outbox_channel WHERE channel <> 'room:C'")
+    create_counters(engine, "room:C")
     with Session(engine) as session:
         relay.record(session, "room:A", "t")
         assert relay._process.scheduled._store.record(()) == (2, {"room:A"})
+        for job in relay._process.scheduled.worker_jobs():
+            job.run()
+    assert "holds up the scheduled events of room:A" in relay.facts.of(LoopFailed)[0].error
 
 
-def test_a_deleted_counter_is_made_again(relay, engine, redis_client):
+def test_a_channels_first_event_may_be_a_scheduled_one(relay, engine, redis_client):
     schedule(relay, engine, "room:A")
-    execute(engine, "DELETE FROM zzol_outbox_channel")
     relay.run_once()
     assert values(redis_client) == [0]
 

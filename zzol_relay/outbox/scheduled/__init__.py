@@ -8,6 +8,7 @@
 **Design decisions.**
 
 - *An event gets its sequence number and shard only when it is due,* so it doesn't block its channel in the meantime.
+- *Scheduling and canceling lock no channel and no gap,* only the event's row, so they can come in any order.
 - *One transaction records the event and marks its scheduled row as ended,* so a crash can't lose or duplicate it.
 - *A separate job waits for locked channels,* so a long transaction in one channel doesn't delay the other channels.
 """

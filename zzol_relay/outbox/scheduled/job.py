@@ -99,6 +99,8 @@ class ScheduledEvents(Part):
                 break
             choice = self._queue.next(self._store.sequences(busy))
             if choice is None:
+                # A channel that an open transaction is still creating has no lock to queue for, but can be late too.
+                self._report_late()
                 break
             channel = choice[0]
             with self._postponing():

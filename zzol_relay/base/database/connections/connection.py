@@ -43,6 +43,7 @@ from zzol_relay.base.database.connections.errors import (
 )
 from zzol_relay.base.database.connections.limits import limits_of_relay
 from zzol_relay.base.database.connections.login import MODES, with_mysqlclient, with_pymysql
+from zzol_relay.base.database.connections.lookups import Lookups
 from zzol_relay.base.database.connections.outage_tracker import OutageTracker
 from zzol_relay.base.database.connections.sockets import close_inherited, open_fork_safe
 from zzol_relay.base.database.connections.url import read_url
@@ -117,6 +118,8 @@ class Database:
         self.is_in_memory = is_in_memory(url)
         if not allow_memory:
             self.refuse_memory()
+        self.lookups: Lookups | None = None
+        """None on SQLite, which has no gap locks to avoid."""
         self.engine = _sqlite_engine(url) if self.is_sqlite else self._mysql_engine(url, settings)
         if self.is_in_memory:
             event.listen(self.engine, "do_connect", lambda *arguments: self.refuse_memory())
@@ -134,9 +137,11 @@ class Database:
                 f"database_url: the driver of '{url.drivername}://' is not installed ({error.name}); install it, or"
                 " use PyMySQL, which comes with the relay: 'mysql+pymysql://'"
             ) from None
+        creator = connector(source, settings.database_timeout)
+        self.lookups = Lookups(sync_url, creator, self._prepare, settings.database_timeout)
         engine = create_engine(
             sync_url,
-            creator=connector(source, settings.database_timeout),
+            creator=creator,
             isolation_level="READ COMMITTED",
             poolclass=TwoModePool,
             pool_size=settings.database_pool,
@@ -287,6 +292,8 @@ class Database:
         """Close the idle connections."""
         self._pooled.clear()
         self.engine.dispose()
+        if self.lookups is not None:
+            self.lookups.dispose()
 
     def abandon(self) -> None:
         """Call this in a forked child: drop the parent's connections without telling the server."""
@@ -294,6 +301,8 @@ class Database:
         close_inherited()
         self._pooled.clear()
         self.engine.dispose(close=False)
+        if self.lookups is not None:
+            self.lookups.dispose(close=False)
 
 
 def unsupported_driver(url: URL) -> str | None:

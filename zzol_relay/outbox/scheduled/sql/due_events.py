@@ -85,8 +85,7 @@ class DueEvents:
         skipped = {each.channel for each in unrecorded if each.ordered}
         missing = self._without_counter(skipped) if skipped else set()
         if missing:
-            # These channels only look locked. Their counter rows were deleted, or the event is a recurring one or a
-            # dead letter's copy, which are stored without a counter.
+            # These channels only look locked. Scheduling an event doesn't create its channel's counter row.
             rows = [{"channel": channel, "last_sequence": 0} for channel in missing]
             counters = insert(self._channels).values(rows).prefix_with("IGNORE", dialect="mysql")
             change_in_one_trip(self._db, "scheduled", counters)

@@ -8,12 +8,25 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, DateTime, Row, Table, bindparam, case, func, literal, select, update
-from sqlalchemy.dialects import mysql
+from sqlalchemy import (
+    ColumnElement,
+    Connection,
+    DateTime,
+    Row,
+    Table,
+    Update,
+    bindparam,
+    case,
+    func,
+    literal,
+    select,
+    update,
+)
 from sqlalchemy.exc import IntegrityError, StatementError
 
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.foreign_session import on_latest
+from zzol_relay.base.database.connections.lookups import Level
 from zzol_relay.base.database.connections.one_trip import change_in_one_trip
 from zzol_relay.base.database.dialect import seconds_since, utc_after, utc_now
 from zzol_relay.base.database.tables import Tables
@@ -32,27 +45,15 @@ class ScheduledStore:
         self._db = database
         tables = tables or database.tables
         t = self._t = tables.scheduled
-        # Force the event ID index. Using the ``ended_at`` index would lock all waiting events and block new ones.
-        by_event = f"FORCE INDEX (uq_{t.name}_event_id)"
-        end = update(t).with_hint(by_event, dialect_name="mysql").with_hint(by_event, dialect_name="mariadb")
-        self._end = end.where(t.c.ended_at.is_(None)).values(due_at=None, ended_at=utc_now())
-        self._cancel = PreparedSql(self._end.where(t.c.event_id == bindparam("cancelled")))
-        self._lock_channel = _upsert_channel(tables.channel, is_sqlite=database.is_sqlite)
+        self._find = PreparedSql(select(t.c.id).where(t.c.event_id == bindparam("event"), t.c.ended_at.is_(None)))
+        self._cancel = PreparedSql(_end(t, bindparam("row"), bindparam("event")))
         self._insert_after = _insert_due(t, utc_after(bindparam("at")))
         self._insert_at = _insert_due(t, bindparam("at", type_=DateTime()))
-
-    def lock_channel(self, connection: Connection, channel: str) -> None:
-        """Lock the channel until the commit, creating its counter row if necessary.
-
-        ``DueEvents`` needs an existing row that it can try to lock, because inserting the row itself could block.
-        """
-        self._lock_channel.execute(connection, {"channel": channel}, on_latest(connection))
 
     def add(self, connection: Connection, row: OutgoingEvent, at: datetime | timedelta) -> None:
         """Schedule an event that already has its ID and timestamp.
 
-        For an ordered event, the transaction must hold the channel's lock. Raises ``InvalidEventError`` if an event
-        with the same ID was scheduled before.
+        Raises ``InvalidEventError`` if an event with the same ID was scheduled before.
         """
         values = scheduled_values(row)
         try:
@@ -68,17 +69,36 @@ class ScheduledStore:
             raise
 
     def cancel(self, connection: Connection, event_id: uuid.UUID) -> bool:
-        """Cancel an event. Returns False if it is not scheduled."""
-        return self._cancel.execute(connection, {"cancelled": event_id.bytes}, on_latest(connection)).rowcount == 1
+        """Cancel an event. Returns False if it is not scheduled.
+
+        An UPDATE that finds no row would take a gap lock, so look the row up first, and then lock only that row.
+        """
+        values = {"event": event_id.bytes}
+        row_id = self._look_up(connection, self._find, values, "READ UNCOMMITTED")
+        if row_id is None:
+            # Another transaction may have canceled the event, and could still roll back. If so, wait for its outcome.
+            row_id = self._look_up(connection, self._find, values, "READ COMMITTED")
+        if row_id is None:
+            return False
+        return self._cancel.execute(connection, {**values, "row": row_id}, on_latest(connection)).rowcount == 1
+
+    def _look_up(self, connection: Connection, query: PreparedSql, values: dict[str, Any], level: Level) -> Any:
+        if self._db.lookups is None:
+            return query.execute(connection, values).scalar()
+        return self._db.lookups.scalar(connection, lambda own: query.execute(own, values), level)
 
     def cancel_as(self, actor: str, event_id: uuid.UUID) -> bool:
         """Cancel an event on behalf of an operator, and add an audit log entry. Return False if it isn't scheduled."""
+        values = {"event": event_id.bytes}
+        row_id = self._db.run_autocommit("cancel", lambda connection: self._find.execute(connection, values).scalar())
+        if row_id is None:
+            return False
         detail = orjson.dumps({"scheduled": str(event_id)})
         entry = {"actor": actor[:128], "action": "cancel", "affected": 1, "detail": detail}
         changed = func.changes() if self._db.is_sqlite else func.row_count()
         if_cancelled = select(utc_now(), *map(literal, entry.values())).where(changed == 1)
         audit = self._db.tables.audit.insert().from_select(["at", *entry], if_cancelled)
-        cancel = self._end.where(self._t.c.event_id == event_id.bytes)
+        cancel = _end(self._t, row_id, event_id.bytes)
         return change_in_one_trip(self._db, "cancel", cancel, audit)[0] == 1
 
     def waiting(self, search: str, offset: int, limit: int) -> Sequence[Row[Any]]:
@@ -114,13 +134,14 @@ def scheduled_values(row: OutgoingEvent) -> dict[str, Any]:
     }
 
 
-def _upsert_channel(channels: Table, *, is_sqlite: bool) -> PreparedSql:
-    if is_sqlite:
-        from sqlalchemy.dialects import sqlite  # "import zzol_relay" need not load it
-
-        return PreparedSql(sqlite.insert(channels).values(last_sequence=0).on_conflict_do_nothing())
-    insert = mysql.insert(channels).values(last_sequence=0)
-    return PreparedSql(insert.on_duplicate_key_update(last_sequence=channels.c.last_sequence))
+def _end(scheduled: Table, row_id: object, event_id: object) -> Update:
+    """Return the statement that cancels an event. Both IDs must match, because a lossy failover can reuse row IDs."""
+    c = scheduled.c
+    end = update(scheduled).where(c.id == row_id, c.event_id == event_id, c.ended_at.is_(None))
+    # Force the primary key. Any other index would be locked before the row, and could lock a gap.
+    for dialect in ("mysql", "mariadb"):
+        end = end.with_hint("FORCE INDEX (PRIMARY)", dialect_name=dialect)
+    return end.values(due_at=None, ended_at=utc_now())
 
 
 def _insert_due(scheduled: Table, due: ColumnElement[Any]) -> PreparedSql:

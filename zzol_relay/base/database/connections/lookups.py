@@ -1,0 +1,77 @@
+"""Reads the latest rows on behalf of an application's transaction, but outside it.
+
+The transaction can't do that itself. A plain read would start its snapshot and miss newer rows, and a locking read of a
+missing row would take a gap lock, which blocks other transactions' inserts.
+
+Lookups have a connection of their own. They never wait for a row lock, so it is always free again soon, even if all of
+the relay's other connections are waiting for the caller.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Literal
+
+from sqlalchemy import URL, Connection, create_engine, event
+from sqlalchemy.exc import DBAPIError
+
+from zzol_relay.base.background.thread_pool import ThreadPool
+from zzol_relay.base.database.sqlalchemy_versions import await_
+from zzol_relay.base.untraced import untraced
+
+Level = Literal["READ COMMITTED", "READ UNCOMMITTED"]
+
+_LEVEL = "zzol_lookup_level"
+"""Key in the connection's ``info`` for its current isolation level."""
+
+
+class Lookups:
+    """One MySQL connection in autocommit mode, opened on first use. ``prepare`` sets up its session. Thread-safe."""
+
+    def __init__(
+        self, url: URL, creator: Callable[[Any], Any], prepare: Callable[[Any, Any], None], timeout: float
+    ) -> None:
+        self._thread = ThreadPool("lookup")
+        self._engine = create_engine(
+            url,
+            creator=creator,
+            isolation_level="AUTOCOMMIT",
+            pool_size=1,
+            max_overflow=0,
+            pool_timeout=timeout,
+            # Without recycling, the connection would stay on the old primary after a failover.
+            pool_recycle=60,
+            hide_parameters=True,
+        )
+        event.listen(self._engine, "connect", prepare, insert=True)
+        # There is never a transaction, so save the round trip that would end it.
+        self._engine.dialect.do_rollback = lambda connection: None  # type: ignore[method-assign, assignment]
+
+    def scalar(self, caller: Connection, query: Callable[[Connection], Any], level: Level) -> Any:
+        """Return the first value that ``query`` selects, or None. An async ``caller``'s event loop isn't blocked.
+
+        ``READ UNCOMMITTED`` also sees what the caller's transaction has written so far.
+        """
+        if caller.dialect.is_async:
+            return await_(self._thread.run(self._read_or_reconnect, query, level))
+        return self._read_or_reconnect(query, level)
+
+    def dispose(self, *, close: bool = True) -> None:
+        """Drop the connection. In a forked child, pass ``close=False`` to leave it open for the parent."""
+        self._engine.dispose(close=close)
+
+    def _read_or_reconnect(self, query: Callable[[Connection], Any], level: Level) -> Any:
+        try:
+            return self._read(query, level)
+        except DBAPIError as error:
+            if not error.connection_invalidated:
+                raise
+        # The server may have restarted while this connection was idle. That must not fail the caller's transaction.
+        return self._read(query, level)
+
+    def _read(self, query: Callable[[Connection], Any], level: Level) -> Any:
+        with untraced(), self._engine.connect() as connection:
+            if connection.info.get(_LEVEL) != level:
+                connection.exec_driver_sql(f"SET SESSION TRANSACTION ISOLATION LEVEL {level}")
+                connection.info[_LEVEL] = level
+            return query(connection).scalar()
