@@ -173,10 +173,9 @@ def test_a_password_that_names_a_secret_or_has_another_form_is_refused(password)
 
 
 @pytest.mark.parametrize("name", ["token_audience", "token_issuer"])
-def test_an_empty_variable_that_disables_a_token_check_is_logged(name, monkeypatch, caplog):
+def test_an_empty_variable_that_disables_a_token_check_is_refused(name, monkeypatch):
     assert getattr(load_settings({name: "game"}, {}), name) == "game"
     monkeypatch.setenv(f"ZZOL_{name.upper()}", "")
     load_settings({}, {})
-    assert not caplog.records
-    assert getattr(load_settings({name: "game"}, {}), name) == ""
-    assert [record.setting for record in caplog.records] == [name]
+    with pytest.raises(ConfigurationError, match=f"ZZOL_{name.upper()} is empty"):
+        load_settings({name: "game"}, {})

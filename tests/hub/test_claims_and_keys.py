@@ -55,8 +55,7 @@ def test_a_secret_serves_for_each_hmac(algorithm):
 @pytest.mark.parametrize(
     ("claims", "grant"),
     [
-        ({"aud": "any", "iss": "any"}, Grant("ann")),
-        ({"aud": ["one", "two"]}, Grant("ann")),
+        ({"iss": "any"}, Grant("ann")),
         ({"iat": 9e9, "jti": "x", "meta": {}, "channels": ["room:A"], "subs": {}}, Grant("ann")),
         (dict.fromkeys(["sub", "exp", "nbf", "jti", "aud", "allow", "channel", "expire_at", "b64info"]), Grant("")),
         ({"channel": ""}, Grant("ann")),
@@ -91,6 +90,13 @@ def test_a_refusal_names_the_claim(claims, cause):
     assert tokens.check(signed(**good)).user == "ann"
     with pytest.raises(TokenError, match=cause):
         tokens.check(signed(**good | claims))
+
+
+@pytest.mark.parametrize("audience", ["billing", ["billing", "shop"]])
+def test_a_token_for_an_audience_is_refused_by_a_server_without_one(audience):
+    with pytest.raises(TokenError, match="token_audience") as refusal:
+        Tokens({"a": KEY}).check(signed(aud=audience))
+    assert len(str(refusal.value)) <= 123, "it must fit into a close frame"
 
 
 @pytest.mark.parametrize("claim", ["exp", "expire_at"])

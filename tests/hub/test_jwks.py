@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from tests.support.site import Site
 from tests.support.waiting import until
+from zzol_relay import ConfigurationError
 from zzol_relay.hub import TokenError, Tokens
 from zzol_relay.hub.auth import jwks
 from zzol_relay.telemetry import LoopFailed
@@ -31,7 +32,9 @@ def public(name, **more):
 
 
 def signed(name, kid=None, **claims):
-    return jwt.encode({"sub": "ann", **claims}, *KEYS[name], headers={} if kid == "" else {"kid": kid or name})
+    return jwt.encode(
+        {"sub": "ann", "iss": "login", **claims}, *KEYS[name], headers={} if kid == "" else {"kid": kid or name}
+    )
 
 
 @pytest.fixture
@@ -48,10 +51,10 @@ async def connect(served, token):
 
 async def test_a_new_key_works_at_once_and_a_removed_one_stops(site, serve, monkeypatch):
     monkeypatch.setattr(jwks, "MIN_FETCH_INTERVAL_SECONDS", 0)
-    served = await serve(tokens=Tokens({"own": SECRET}, jwks_url=site.url("keys")))
+    served = await serve(tokens=Tokens({"own": SECRET}, jwks_url=site.url("keys"), issuer="login"))
     peer = await served.open()
     assert "client" in await peer.ask("connect", token=signed("old"))
-    assert await connect(served, jwt.encode({}, SECRET)) == "in"
+    assert await connect(served, jwt.encode({"iss": "login"}, SECRET)) == "in"
     assert await connect(served, signed("old", kid="")) == "in"
     assert len(site.seen) == 1
     site.answers["keys"] = {"keys": [public("new")]}
@@ -68,7 +71,7 @@ async def test_a_new_key_works_at_once_and_a_removed_one_stops(site, serve, monk
 async def test_unknown_ids_share_one_fetch_and_then_must_wait(site, serve, monkeypatch):
     monkeypatch.setattr(jwks, "MIN_FETCH_INTERVAL_SECONDS", 3600)
     released = site.hold("keys", site.answers["keys"])
-    served = await serve(tokens=Tokens({}, jwks_url=site.url("keys")))
+    served = await serve(tokens=Tokens({}, jwks_url=site.url("keys"), issuer="login"))
     early = asyncio.gather(*(connect(served, signed("old", kid)) for kid in ("old", "a", "b")))
     await until(lambda: len(served.hub) == 3 and site.seen)
     released.set()
@@ -81,7 +84,7 @@ async def test_unknown_ids_share_one_fetch_and_then_must_wait(site, serve, monke
 async def test_known_keys_outlast_an_outage_and_are_replaced_after_it(site, serve, monkeypatch):
     monkeypatch.setattr(jwks, "MIN_FETCH_INTERVAL_SECONDS", 0.01)
     monkeypatch.setattr(jwks, "REFRESH_SECONDS", 0.01)
-    tokens = Tokens({}, jwks_url=site.url("keys"))
+    tokens = Tokens({}, jwks_url=site.url("keys"), issuer="login")
     served = await serve(tokens=tokens)
     assert await connect(served, signed("old")) == "in"
     moved = {"Location": site.url("elsewhere")}
@@ -126,12 +129,12 @@ async def test_only_public_keys_for_signatures_count(site, serve, monkeypatch):
 
 async def test_a_new_key_under_the_same_id_costs_one_fetch(site, serve, monkeypatch):
     monkeypatch.setattr(jwks, "MIN_FETCH_INTERVAL_SECONDS", 0)
-    served = await serve(tokens=Tokens({}, jwks_url=site.url("keys")))
+    served = await serve(tokens=Tokens({}, jwks_url=site.url("keys"), issuer="login"))
     assert await connect(served, signed("old")) == "in"
     replacement = ec.generate_private_key(ec.SECP256R1())
     published = jwt.get_algorithm_by_name("ES256").to_jwk(replacement.public_key(), as_dict=True)
     site.answers["keys"] = {"keys": [published | {"kid": "old"}]}
-    assert await connect(served, jwt.encode({}, replacement, "ES256", headers={"kid": "old"})) == "in"
+    assert await connect(served, jwt.encode({"iss": "login"}, replacement, "ES256", headers={"kid": "old"})) == "in"
     assert len(site.seen) == 2
     assert await connect(served, signed("old", exp=time.time() - 60)) == (109, True)
     assert await connect(served, signed("old")) == 3500
@@ -142,7 +145,7 @@ async def test_a_new_key_under_the_same_id_costs_one_fetch(site, serve, monkeypa
 
 async def accepts(site, key, token):
     site.answers["keys"] = {"keys": [key]}
-    tokens = Tokens({}, jwks_url=site.url("keys"))
+    tokens = Tokens({}, jwks_url=site.url("keys"), issuer="login")
     await tokens._key_set.refetch()
     try:
         return tokens.check(token).user == "ann"
@@ -170,15 +173,11 @@ async def test_keys_as_services_publish_them(site, name, fields, accepted):
     assert await accepts(site, public(name, **fields), signed(name)) is accepted
 
 
-@pytest.mark.parametrize(
-    ("fields", "accepted"),
-    [({"key_ops": ["sign"]}, False), ({"key_ops": []}, False), ({"use": ""}, False), ({"use": "sig"}, True)],
-    ids=str,
-)
-async def test_a_key_with_its_private_part_must_be_meant_for_checking(site, caplog, fields, accepted):
+@pytest.mark.parametrize("fields", [{}, {"key_ops": ["sign"]}, {"use": "sig"}], ids=str)
+async def test_a_key_with_its_private_part_is_not_used(site, caplog, fields):
     key, algorithm = KEYS["old"]
     whole = jwt.get_algorithm_by_name(algorithm).to_jwk(key, as_dict=True) | {"kid": "old", **fields}
-    assert await accepts(site, whole, signed("old")) is accepted
+    assert not await accepts(site, whole, signed("old"))
     assert caplog.text.count("private part") == 1
     assert whole["d"] not in caplog.text
 
@@ -187,7 +186,7 @@ async def test_a_key_with_its_private_part_must_be_meant_for_checking(site, capl
 async def test_a_token_may_name_its_algorithm_ed25519(site, published_as):
     signer = jwt.PyJWS(algorithms=[])
     signer.register_algorithm("Ed25519", jwt.get_algorithm_by_name("EdDSA"))
-    token = signer.encode(b'{"sub": "ann"}', KEYS["new"][0], "Ed25519")
+    token = signer.encode(b'{"sub": "ann", "iss": "login"}', KEYS["new"][0], "Ed25519")
     assert await accepts(site, public("new", alg=published_as), token)
 
 
@@ -197,23 +196,19 @@ async def test_a_coordinate_may_lack_its_leading_zero_or_have_one_more(site, siz
     key = ec.derive_private_key(379, ec.SECP256R1())
     published = jwt.get_algorithm_by_name("ES256").to_jwk(key.public_key(), as_dict=True)
     published["x"] = base64.urlsafe_b64encode(key.public_key().public_numbers().x.to_bytes(size)).decode()
-    assert await accepts(site, published, jwt.encode({"sub": "ann"}, key, "ES256"))
+    assert await accepts(site, published, jwt.encode({"sub": "ann", "iss": "login"}, key, "ES256"))
 
 
 @pytest.mark.filterwarnings("ignore:The RSA key is")
 async def test_a_short_key_is_refused_and_the_log_names_it(site, caplog):
     short = rsa.generate_private_key(65537, 1024)
     published = jwt.get_algorithm_by_name("RS256").to_jwk(short.public_key(), as_dict=True)
-    assert not await accepts(site, published | {"kid": "tiny", "alg": None}, jwt.encode({"sub": "ann"}, short, "RS256"))
+    assert not await accepts(
+        site, published | {"kid": "tiny", "alg": None}, jwt.encode({"sub": "ann", "iss": "login"}, short, "RS256")
+    )
     assert "kid=tiny" in caplog.text
 
 
-@pytest.mark.parametrize(("audience", "warnings"), [(None, 1), ("game", 0)])
-async def test_the_log_says_that_the_audience_is_not_checked(site, serve, caplog, audience, warnings):
-    served = await serve(tokens=Tokens({}, jwks_url=site.url("keys"), audience=audience))
-    assert caplog.text.count("has a JWKS URL, but no audience") == warnings
-    await connect(served, signed("old"))
-    await connect(served, signed("old", aud="expired", exp=1))
-    assert "accepted a token" not in caplog.text
-    assert [await connect(served, signed("old", aud="game")) for _ in range(2)] == ["in", "in"]
-    assert caplog.text.count("accepted a token without checking its aud") == warnings
+def test_published_keys_need_an_audience_or_an_issuer():
+    with pytest.raises(ConfigurationError, match="token_audience"):
+        Tokens({"own": SECRET}, jwks_url="http://127.0.0.1/keys", audience="")

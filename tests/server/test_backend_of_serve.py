@@ -78,7 +78,7 @@ async def test_a_player_joins_with_the_state_and_plays(serve, engine, tmp_path):
         (ROOM + '[backend]\nrpc = "ftp://a:hunter2@b"', "[backend]: rpc is not an HTTP address"),
         (ROOM + 'subscribe = "backend"', "no URL for subscribe"),
         (ROOM + RPC, "there is no key"),
-        ('token_jwks_url = "keys.json"\n[streams.room]', "JWKS URL is not an HTTP address"),
+        ('token_jwks_url = "keys.json"\ntoken_audience = "game"\n[streams.room]', "JWKS URL is not an HTTP address"),
     ],
 )
 def test_mistakes_are_explained(tmp_path, text, said):

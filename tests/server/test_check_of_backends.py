@@ -73,7 +73,8 @@ def test_a_sick_server_behind_the_address_is_named(check):
 @pytest.mark.extended
 def test_servers_that_are_down_fail(check):
     down = f"http://app:hunter2@{NOBODY}/"
-    code, lines = check(f'token_jwks_url = "{down}"{webhook(down)}[backend]\nconnect = "{down}"\nrpc = "{down}"')
+    keys = f'token_audience = "game"\ntoken_jwks_url = "{down}"'
+    code, lines = check(f'{keys}{webhook(down)}[backend]\nconnect = "{down}"\nrpc = "{down}"')
     for name in ("webhook shop", "backend connect", "backend rpc", "JWKS"):
         assert (lines[name][0], f"cannot connect to {NOBODY}" in lines[name][1]) == ("fail", True)
     assert code == 1
@@ -106,9 +107,8 @@ def test_the_backend_gets_no_call_and_no_secret(check, site, status, verdict):
 
 
 @pytest.mark.extended
-def test_keys_are_counted_and_an_unchecked_audience_is_named(check, site):
-    code, lines = check(f'token_jwks_url = "{site.url}/200"{ROOM}')
+def test_keys_are_counted(check, site):
+    code, lines = check(f'token_jwks_url = "{site.url}/200"\ntoken_audience = "game"{ROOM}')
     assert (code, lines["JWKS"][0], "1 usable key" in lines["JWKS"][1]) == (0, "ok", True)
-    assert (lines["audience"][0], "token_audience" in lines["audience"][1]) == ("warn", True)
     code, lines = check(f'token_jwks_url = "{site.url}/404"\ntoken_audience = "game"{ROOM}')
-    assert (code, lines["JWKS"][0], "audience" in lines) == (1, "fail", False)
+    assert (code, lines["JWKS"][0]) == (1, "fail")

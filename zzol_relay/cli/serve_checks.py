@@ -16,7 +16,6 @@ from zzol_relay.cli.check import check_servers
 from zzol_relay.cli.context import make_relay
 from zzol_relay.cli.failures import Exit, explain
 from zzol_relay.cli.output import print_table
-from zzol_relay.hub.auth.tokens import audience_warning
 from zzol_relay.hub.per_user_validation import empty_name_warning, field_name_warning
 from zzol_relay.operations.formatting import format_duration
 from zzol_relay.server import schema
@@ -28,7 +27,6 @@ from zzol_relay.server.config import (
     backend_of,
     client_tokens,
     has_dashboard,
-    tokens_of,
     webhooks_of,
 )
 
@@ -76,10 +74,6 @@ def report(settings: Settings, config: LoadedConfig, *, dev: bool) -> None:
                 Check(f"per_user of {name}", "warn", suspicion, "name one field at the top level of the data")
             )
     checks += asyncio.run(check_backends(settings, config))
-    if settings.token_jwks_url:
-        warning = audience_warning(tokens_of(settings, dev=dev))
-        if warning is not None:
-            checks.append(Check("audience", "warn", warning, "set ZZOL_TOKEN_AUDIENCE"))
     for name, on, without, fix in (
         ("origins", config.origins, "no web page may connect", 'set origins = ["https://your.site"]'),
         ("HTTP API", settings.api_key, "refuses every call", "set ZZOL_API_KEY"),

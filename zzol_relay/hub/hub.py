@@ -243,7 +243,6 @@ class Hub:
         self._lifecycle.on_start()
         self._origin = LoopOrigin()
         self._loop = OwnerLoop()
-        self._authenticator.log_warnings()
         allow_long_header_lines()
         if self._serves_http:
             mask_access_logs()

@@ -338,7 +338,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     token_jwks_url: str = ""
     """URL of a JSON Web Key Set whose public keys ``zzol-relay serve`` also uses to verify tokens."""
     token_audience: str = ""
-    """If set, ``zzol-relay serve`` accepts only tokens whose ``aud`` claim includes this value."""
+    """The ``aud`` claim that ``zzol-relay serve`` requires in tokens. If unset, tokens must not have that claim."""
     token_issuer: str = ""
     """If set, ``zzol-relay serve`` accepts only tokens whose ``iss`` claim equals this value."""
     token_leeway: SecondsOrZero = 5.0

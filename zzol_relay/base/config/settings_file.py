@@ -18,9 +18,6 @@ from zzol_relay.base.config.parsing.placeholders import fill
 from zzol_relay.base.config.parsing.values import suggestion, text_of
 from zzol_relay.base.config.settings import SECRETS, Settings, value_sources
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.base.log import get_logger
-
-_log = get_logger("zzol_relay")
 
 SERVER_KEYS = (
     "host",
@@ -96,10 +93,9 @@ def load_settings(file: Mapping[str, Any], options: Mapping[str, Any], *, needs_
     settings = Settings.load(**from_file, **options)
     for name in ("token_audience", "token_issuer"):
         if needs_keys and file.get(name) and not getattr(settings, name):
-            _log.warning(
-                "an empty environment variable overrides the configuration file and disables a token check;"
-                " unset the variable to use the file's value",
-                extra={"setting": name},
+            raise ConfigurationError(
+                f"ZZOL_{name.upper()} is empty, which would turn off the token check that {name} sets in the"
+                " configuration file; unset the variable, or remove the setting from the file"
             )
     return settings
 

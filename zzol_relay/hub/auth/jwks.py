@@ -106,20 +106,9 @@ class KeySet:
         keys = self._usable(found)
         if not keys:
             return f"{self._http.host} has no public RSA, EC or Ed25519 key for signatures"
-        self._warn_of_exposed(keys)
         self.keys = keys
         self._succeeded = time.monotonic()
         return None
-
-    def _warn_of_exposed(self, keys: list[PublicKey]) -> None:
-        """Warn once for each key whose private part is published."""
-        known = [key.id for key in self.keys if key.is_exposed]
-        for key in keys:
-            if key.is_exposed and key.id not in known:
-                _log.warning(
-                    "a key of the JWKS URL has its private part; everybody who can read the URL can sign tokens",
-                    extra={"kid": str(key.id)[:100]},
-                )
 
     def _usable(self, published: list[Any]) -> list[PublicKey]:
         """Return the keys that can verify tokens. Warn once about each other key, except encryption keys."""

@@ -37,8 +37,6 @@ class PublicKey(NamedTuple):
     id: object
     key: Any
     algorithms: list[str]
-    is_exposed: bool
-    """Whether the private key was published too, which lets anyone who can read the JWKS URL sign tokens."""
 
     def signed_claims(self, token: str) -> bytes | None:
         """Return the token's raw claims, or None if it wasn't signed with this key.
@@ -54,15 +52,14 @@ class PublicKey(NamedTuple):
 def public_key(given: Any) -> PublicKey | None:
     """Parse a JWK. Return None for an encryption key, and raise ``UnusableKeyError`` for an unusable one.
 
-    The ``use``, ``key_ops``, ``alg`` and ``kid`` fields may be missing, null or empty. The rules are stricter for a key
-    that includes its private part: if present, ``use`` must be ``sig`` and ``key_ops`` must contain ``verify``.
+    The ``use``, ``key_ops``, ``alg`` and ``kid`` fields may be missing, null or empty.
     """
     try:
         # Many providers serialize every field of their key class, including empty ones.
         fields = {name: value for name, value in given.items() if value not in (None, "", [])}
         if not _is_for_signatures(fields):
             return None
-        if _PRIVATE_PART in fields and not _strictly_allows_verify(given):
+        if _PRIVATE_PART in fields:
             raise UnusableKeyError("it has its private part, so its readers can sign tokens; replace it")
         return _read(fields)
     except (jwt.PyJWTError, AttributeError, LookupError, OverflowError, TypeError, ValueError):
@@ -73,14 +70,6 @@ def _is_for_signatures(fields: Mapping[str, Any]) -> bool:
     # A public key derived from an exported private key may still list "sign" as its operation.
     operations = fields.get("key_ops", ["verify"])
     return fields.get("use", "sig").lower() == "sig" and ("verify" in operations or "sign" in operations)
-
-
-def _strictly_allows_verify(given: Mapping[str, Any]) -> bool:
-    """Return whether ``use`` and ``key_ops``, read strictly, permit verification.
-
-    Such a key is accepted even with its private part, which an internal URL may be serving on purpose.
-    """
-    return given.get("use", "sig") == "sig" and "verify" in (given.get("key_ops", ["verify"]) or ())
 
 
 def _read(fields: Mapping[str, Any]) -> PublicKey:
@@ -96,7 +85,7 @@ def _read(fields: Mapping[str, Any]) -> PublicKey:
     key = jwt.PyJWK(public, algorithms[0]).key
     if kind == "RSA" and key.key_size < _MIN_RSA_BITS:
         raise UnusableKeyError(f"it has {key.key_size} bits, but needs {_MIN_RSA_BITS}")
-    return PublicKey(fields.get("kid"), key, algorithms, is_exposed=_PRIVATE_PART in fields)
+    return PublicKey(fields.get("kid"), key, algorithms)
 
 
 def _algorithms(kind: str, named: Any) -> list[str]:

@@ -25,13 +25,10 @@ import msgspec
 from zzol_relay.base.config.parsing.key_forms import key_forms
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.pydantic_models import encode_model
-from zzol_relay.base.log import Once, get_logger
 from zzol_relay.base.pyjwt_versions import signing_key, verifying_key
 from zzol_relay.hub.auth.jwks import KeySet
 from zzol_relay.hub.auth.public_keys import ALGORITHMS
 from zzol_relay.hub.wire.codes import try_again
-
-_log = get_logger("zzol_relay.hub")
 
 T = TypeVar("T")
 
@@ -211,22 +208,23 @@ class Tokens:
 
     Tokens signed with any of the keys are accepted, and new tokens are signed with the first secret. To rotate keys,
     put the new key first, and remove the old one once its tokens have expired. Set ``audience`` and ``issuer`` if your
-    keys also sign tokens for other services.
+    tokens have these claims.
 
     Args:
         keys: Maps names of your choice to HMAC secrets of at least 32 bytes, or to RSA or EC public keys in PEM format.
             If a secret has a line ending, a byte order mark or surrounding quotes, signatures made with or without
             those characters are accepted. New tokens are signed with the secret exactly as given.
-        audience: The required value of the ``aud`` claim. Not checked by default.
+        audience: The required value of the ``aud`` claim. By default, a token that has this claim is refused.
         issuer: The required value of the ``iss`` claim. Not checked by default.
         leeway: The tolerated clock skew, in seconds.
         jwks_url: The URL of an identity provider's public keys, which are accepted as well. A running hub fetches them
-            and keeps them up to date.
+            and keeps them up to date. This requires ``audience``, or ``issuer`` if the tokens have no ``aud`` claim.
         subscriptions: Whether the server subscribes a connection to the channels in its ``channels`` and ``subs``
             claims. If false, these claims are ignored.
 
     Raises:
-        ConfigurationError: A key is unusable, or neither a key nor a ``jwks_url`` was given.
+        ConfigurationError: A key is unusable, neither a key nor a ``jwks_url`` was given, or a ``jwks_url`` has
+            neither an audience nor an issuer.
     """
 
     def __init__(
@@ -241,6 +239,12 @@ class Tokens:
     ) -> None:
         if not keys and not jwks_url:
             raise ConfigurationError("Tokens needs a key: Tokens({'2026-01': secret})")
+        if jwks_url and not audience and not issuer:
+            # Some providers, such as Firebase, sign the tokens of all their customers' projects with the same keys.
+            raise ConfigurationError(
+                f"the keys at a JWKS URL may also sign tokens for other services: {_SET_THE_AUDIENCE}."
+                " If your provider's tokens have no aud claim, set token_issuer (issuer in Python) instead"
+            )
         if not math.isfinite(leeway):
             raise ConfigurationError(f"leeway must be a number of seconds, not {leeway!r}")
         if not hasattr(keys, "items"):
@@ -253,7 +257,6 @@ class Tokens:
         self._leeway = leeway
         self._subscriptions = subscriptions
         self._key_set = KeySet(jwks_url) if jwks_url else None
-        self._audience_warning = Once()
 
     def issue(
         self,
@@ -322,6 +325,9 @@ class Tokens:
         claims = self._read(token)
         if self._audience and not _matches(claims.aud, self._audience):
             raise TokenError("the token is not for this audience (aud)")
+        if claims.aud and not self._audience:
+            # RFC 7519, section 4.1.3.
+            raise TokenError(f"the token has an audience (aud), but the server has none; {_SET_THE_AUDIENCE}")
         if self._issuer and not _matches(claims.iss, self._issuer):
             raise TokenError("the token is not from the expected issuer (iss)")
         now = self._now()
@@ -330,15 +336,7 @@ class Tokens:
             raise TokenExpiredError("the token has expired")
         if claims.nbf is not None and claims.nbf > now + self._leeway:
             raise _NotValidYetError("the token is not valid yet (nbf)")
-        grant = claims.grant(self._subscriptions)
-        if claims.aud and not self._audience:
-            self._warn_of_audience(claims.aud)
-        return grant
-
-    def _warn_of_audience(self, audience: object) -> None:
-        if self._audience_warning.is_first():
-            about = {"aud": str(audience)[:200], "fix": _SET_THE_AUDIENCE}
-            _log.warning("accepted a token without checking its aud; it may be meant for another service", extra=about)
+        return claims.grant(self._subscriptions)
 
     def _now(self) -> float:
         return time.time()
@@ -389,19 +387,6 @@ class Tokens:
 
     def __repr__(self) -> str:
         return f"Tokens(keys={list(self._keys)})"
-
-
-def audience_warning(tokens: Tokens | None) -> str | None:
-    """Return a warning if a JWKS URL is configured without an audience, or None otherwise.
-
-    Some providers, such as Firebase, sign the tokens of all their customers' projects with the same keys.
-    """
-    if tokens is None or tokens._key_set is None or tokens._audience:
-        return None
-    return (
-        "the server has a JWKS URL, but no audience: it accepts every token that these keys sign, "
-        f"also those for other projects; {_SET_THE_AUDIENCE}"
-    )
 
 
 def _matches(claim: object, wanted: str | Collection[str]) -> bool:
@@ -462,13 +447,6 @@ class ClientAuthenticator:
     @property
     def key_set(self) -> KeySet | None:
         return None if self.tokens is None else self.tokens._key_set
-
-    def log_warnings(self) -> None:
-        if audience_warning(self.tokens) is not None:
-            _log.warning(
-                "the server has a JWKS URL, but no audience: it also accepts the tokens of other projects",
-                extra={"fix": _SET_THE_AUDIENCE},
-            )
 
     async def with_new_keys(self, check: Callable[[], T]) -> T:
         """Call ``check``. If it fails because of a missing key, refetch the JWKS and try once more.

@@ -54,7 +54,7 @@ def fill(text: str, environ: Mapping[str, str]) -> str:
     """Expand each ``${NAME}`` and ``${NAME:-default}`` in ``text``. ``$${NAME}`` produces a literal ``${NAME}``.
 
     Raises ``ConfigurationError`` if a variable is unset or empty and has no default. Substituting an empty string would
-    be unsafe: an empty ``token_audience``, for example, disables the audience check.
+    be unsafe: an empty ``token_issuer``, for example, disables the issuer check.
     """
 
     def value_of(placeholder: re.Match[str]) -> str:
