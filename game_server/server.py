@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 
 import msgspec
 from sqlalchemy import Engine
-from websockets.asyncio.server import ServerConnection, serve
+from websockets.asyncio.server import serve
 
 from game_server import messages
 from game_server.actions import Actions
@@ -27,7 +27,6 @@ from game_server.rules.settings import Rules
 from game_server.rules.state import Room
 from game_server.rules.view import live_view, public_view
 from game_server.streams import ROOM, channel_of
-from game_server.upgrade.pages import turn_away_old_page
 from game_server.web import with_pages
 from zzol_relay import BrokerError, Entry, Relay
 from zzol_relay.hub import Limits, Member, NotRecoverableError, Snapshot, Tokens
@@ -96,7 +95,7 @@ class GameServer:
         """Accept connections, even during a Redis outage, and yield the address. Drain the clients on exit."""
         options = {**with_pages(self.hub, self._relay), "reuse_port": reuse_port or None}
         # Start the projection first, so that it applies each entry before the hub renders that entry.
-        async with self.rooms, self.hub, serve(self._handle, host, port, **options) as server:
+        async with self.rooms, self.hub, serve(self.hub.websocket_handler, host, port, **options) as server:
             steps = {
                 self._actions.publish_moves: 0.02,
                 self._send_live_frames: 0.02,
@@ -114,10 +113,6 @@ class GameServer:
                     task.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
                 self._actions.close()
-
-    async def _handle(self, websocket: ServerConnection) -> None:
-        if not await turn_away_old_page(websocket):
-            await self.hub.websocket_handler(websocket)
 
     # Called by the hub
 

@@ -1,4 +1,4 @@
-"""Support upgrading from version 1 of the game: import its open ``rooms``, and ask its open ``pages`` to reload.
+"""Support upgrading from version 1 of the game by importing its open ``rooms``.
 
 You don't need to read this package to understand the game.
 """

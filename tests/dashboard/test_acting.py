@@ -103,7 +103,12 @@ def test_a_read_only_user_sees_everything_and_changes_nothing(producer, engine, 
         assert page.status == 200
         assert "Replay" not in page.text
     form = {"do": "replay-selected", "id": str(event.event_id), "expected": "1"}
-    for path in ("dead-letters/preview", "dead-letters/act", "consumer-dead-letters/act", "jobs/0-abcdefabcdef/stop"):
+    for path in (
+        "dead-letters/preview",
+        "dead-letters/act",
+        "consumer-dead-letters/act",
+        "jobs/0-abcdefabcdef/request-stop",
+    ):
         assert visitor.post(f"/{path}", form).status == 403, path
     assert producer.dead_letters.count() == 1
     assert producer.dead_letters.audit() == []

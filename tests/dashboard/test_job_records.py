@@ -40,7 +40,7 @@ def test_a_job_is_accepted_during_a_backup_and_runs_after_it(producer, engine, a
 
 def test_a_stop_is_answered_during_a_backup_and_recorded_after_it(producer, engine, admin):
     with blocked_discard(producer, engine, admin, count=501, after=0) as place, backup_lock(engine):
-        assert [admin.post(f"{place}/stop", {}).status for _ in range(3)] == [303, 303, 303]
+        assert [admin.post(f"{place}/request-stop", {}).status for _ in range(3)] == [303, 303, 303]
         assert "not confirmed" in admin.get(place).text
     wait_for_state(admin, place, "stopped")
     wait_until(lambda: column(engine, "SELECT id FROM zzol_relay_audit WHERE action = 'job-stop-request'"))

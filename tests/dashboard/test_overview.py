@@ -228,7 +228,7 @@ def test_the_figures_of_a_consumer_are_those_of_all_its_processes(database, engi
         activity = {"window": window, "handled": 600, "failed": 4, "buckets": [[bucket, 100]], "seconds": 8.0}
         slow = {"count": 2, "seconds": window, "event_id": f"of-{name}", "location": "shop/mail.py:7 in send"}
         beat(database, name, declared=declared, activity={"mail": activity}, slow={"mail": slow})
-    beat(database, "old", declared=declared)
+    beat(database, "idle", declared=declared)
     add_consumer_dead_letter(engine, 2)
     add_consumer_dead_letter(engine, 3)
     with engine.begin() as connection:
@@ -241,7 +241,7 @@ def test_the_figures_of_a_consumer_are_those_of_all_its_processes(database, engi
     stopped, running = map(text_of, table.partition("</tbody>")[0].split("<tr>")[2:])
     assert stopped == "billing not running 0 - - - - 1 2"
     assert "2 replays waiting" in page
-    assert running == "mail 4 slow calls 3 (1 not measured) 30.0 8 80 ms 98 ms 0 0"
+    assert running == "mail 4 slow calls 3 30.0 8 80 ms 98 ms 0 0"
     assert "of-one in process one. It is currently at shop/mail.py:7 in send. This is the oldest of 4 slow" in page
 
 

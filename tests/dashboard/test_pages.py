@@ -61,9 +61,8 @@ def test_every_response_has_security_headers(visit):
     assert visitor.get("/login").headers["Cache-Control"] == "no-store"
 
 
-@pytest.mark.parametrize("index", [0, 1], ids=["shared cookie", "own cookie"])
-def test_forged_sessions_are_refused(admin, index):
-    name, good = sorted(admin.cookies.items())[index]
+def test_forged_sessions_are_refused(admin):
+    ((name, good),) = admin.cookies.items()
     admin.cookies.clear()
     body, _, rest = good.partition(".")
     eve = base64.urlsafe_b64encode(b'["eve","admin","0"]').decode().rstrip("=")

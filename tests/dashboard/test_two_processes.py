@@ -41,7 +41,8 @@ def process(run_child, database_url, redis_server):
 @pytest.mark.parametrize("through", ["admin", "other"])
 def test_either_dashboard_stops_a_job(producer, engine, admin, other, through, request):
     with blocked_discard(producer, engine, admin) as place:
-        for path in (stop_path(admin.get(place)), f"{place}/stop"):
+        path = stop_path(admin.get(place))
+        for _ in range(2):
             assert request.getfixturevalue(through).post(path, {}).place == place
         waiting = [each.get(place).text for each in (admin, other)]
     for each in (admin, other):
@@ -63,7 +64,7 @@ def test_a_job_has_a_page_before_its_first_batch_and_a_late_stop_claims_nothing(
 def test_job_records_are_no_entries_of_the_audit_log(producer, engine, admin, other):
     with blocked_discard(producer, engine, admin, count=1, after=0) as place:
         (letter,) = producer.dead_letters.list()
-        other.post(f"{place}/stop", {})
+        other.post(f"{place}/request-stop", {})
     wait_for_state(other, place, "done")
     (entry,) = producer.dead_letters.audit()
     assert producer.dead_letters.audit(1) == [entry]
@@ -80,7 +81,7 @@ def test_a_job_whose_process_was_killed_is_never_called_done_or_stopped(producer
         process.kill(signal.SIGKILL)
         process.wait()
     monkeypatch.setattr("zzol_relay.dashboard.job_pages._STALLED_AFTER_SECONDS", 0.0)
-    page = other.get(other.post(f"{place}/stop", {}).place).text
+    page = other.get(other.post(f"{place}/request-stop", {}).place).text
     assert ('data-state="stalled"' in page, "not confirmed" in page) == (True, True)
     assert not re.search("Done|Stopped|Running", page)
     rest = other.post("/dead-letters/act", {"do": "discard-matching", "expected": "501"})
@@ -89,8 +90,8 @@ def test_a_job_whose_process_was_killed_is_never_called_done_or_stopped(producer
 
 
 def test_a_stop_of_an_unknown_job_is_refused(admin):
-    assert admin.post("/jobs/0-abcdefabcdef/stop", {}).status == 409
-    assert admin.post("/jobs/nonsense/stop", {}).status == 404
+    assert admin.post("/jobs/0-abcdefabcdef/request-stop", {}).status == 409
+    assert admin.post("/jobs/nonsense/request-stop", {}).status == 404
 
 
 @pytest.fixture
@@ -115,8 +116,8 @@ def test_records_that_cannot_be_stored_give_no_false_success_and_block_no_job(pr
     assert admin.post("/dead-letters/act", form).status == 503
     refuse("job-stop-request", "job-end")
     with blocked_discard(producer, engine, admin) as place:
-        assert other.post(f"{place}/stop", {}).status == 503
-        assert admin.post(f"{place}/stop", {}).status == 303
+        assert other.post(f"{place}/request-stop", {}).status == 503
+        assert admin.post(f"{place}/request-stop", {}).status == 303
     wait_for_state(admin, place, "stopped")
     refuse()
     wait_for_state(other, admin.post("/dead-letters/act", form).place, "done")

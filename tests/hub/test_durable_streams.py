@@ -7,7 +7,6 @@ from tests.support.outbox import execute, record, when
 from tests.support.streams import statuses
 from zzol_relay import Settings
 from zzol_relay.base.deployment.sql.durable_streams import DurableStore
-from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.cleanup.sql.store import CleanupStore
 from zzol_relay.telemetry import CleanedUp
 
@@ -40,22 +39,6 @@ def test_the_cleanup_steps_over_kept_rows(producer, worker, engine, database, re
     assert statuses(engine) == {"PUBLISHED": 7}
     execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 2 DAY")
     assert worker.cleanup() == 7
-
-
-def test_operators_are_warned_of_workers_that_ignore_keep(engine, database, make_relay):
-    relay = make_relay(engine, [], start=False)
-    relay.beat()
-
-    def warnings():
-        return [each.problem for each in relay.diagnose() if each.name == "keep-ignored"]
-
-    declare(database, keep="7d")
-    assert warnings() == []
-    for number, (name, role) in enumerate((("old-worker", "app+worker"), ("old-app", "app"))):
-        InstanceStore(database).beat(bytes([number]) * 16, name, "0.2.0", role, "closed", {"respects_pauses": True})
-    assert warnings() == ["The keep option of stream room is ignored by worker old-worker."]
-    declare(database, keep="1h")
-    assert warnings() == []
 
 
 @pytest.mark.extended

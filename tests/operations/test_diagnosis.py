@@ -19,7 +19,7 @@ def failing(attempts: int) -> Instance:
     return instance(failing={"billing": {"event_id": "e", "attempts": attempts, "error": "no"}})
 
 
-NEW = {"repairs_losses": True, "follows_layouts": True, "layouts": {"room": 4}}
+FOUR_SHARDS = {"layouts": {"room": 4}}
 ONE_SHARD = {"streams": {"room": 1}}
 NOT_READY = {"ready": False}
 LOSS = DataLoss(("zzol:{room:0}",), datetime(2026, 1, 1), datetime(2026, 1, 2), 9.0)
@@ -43,6 +43,8 @@ LOSS = DataLoss(("zzol:{room:0}",), datetime(2026, 1, 1), datetime(2026, 1, 2), 
         ({"instances": (instance(role="app+worker"), instance("b:2", age=900.0, health={"live": False}))},
          ["notice silent"]),
         ({"instances": (instance(), instance("b:2", version="2"))}, ["notice versions"]),
+        ({"instances": (instance(), instance("b:2", version="1.10.0"))}, ["critical old-release"]),
+        ({"instances": (instance(), instance("b:2", version="1.10.0", age=31.0))}, ["notice silent"]),
         ({"instances": (instance(health={"live": False, "reasons": ["hung"]}),)}, ["critical health:box:1"]),
         ({"instances": (instance(health=NOT_READY),)}, ["critical health:box:1"]),
         ({"instances": (instance(health=NOT_READY), instance("b:2"))}, ["warning health:box:1"]),
@@ -61,15 +63,10 @@ LOSS = DataLoss(("zzol:{room:0}",), datetime(2026, 1, 1), datetime(2026, 1, 2), 
         ({"overview": overview(backlog={"data_loss": LOSS})}, ["critical data-loss"]),
         ({"overview": overview(backlog={"repaired": Repaired(LOSS.stream_keys, 7, 9.0)})}, ["notice repaired"]),
         ({"overview": overview(backlog={"unverified_age": 59.0})}, []),
-        ({"overview": overview(backlog={"unverified_age": 301.0})}, ["warning unverified"]),
-        ({"overview": overview(backlog={"unverified_age": 301.0}), "instances": (instance(**NEW),)},
-         ["critical unverified"]),
+        ({"overview": overview(backlog={"unverified_age": 301.0})}, ["critical unverified"]),
         ({"overview": overview(backlog={"unverified_age": 301.0}), "instances": ()}, ["critical no-worker"]),
-        ({"instances": (instance(declared={"streams": {"room": 4}}, **NEW),)}, []),
-        ({"instances": (instance(declared=ONE_SHARD, **NEW),)}, ["notice shards:room"]),
-        ({"instances": (instance(**NEW), instance("b:2", declared=ONE_SHARD))}, ["critical shards-ignored"]),
-        ({"keeps": {"room": 7 * 86400.0}}, ["warning keep-ignored"]),
-        ({"keeps": {"room": 7 * 86400.0}, "instances": (instance(**NEW),)}, []),
+        ({"instances": (instance(declared={"streams": {"room": 4}}, **FOUR_SHARDS),)}, []),
+        ({"instances": (instance(declared=ONE_SHARD, **FOUR_SHARDS),)}, ["notice shards:room"]),
         ({"instances": (failing(2),)}, []),
         ({"instances": (failing(3), failing(2))}, ["warning failing:billing"]),
         ({"redis": lag(59.0)}, []),

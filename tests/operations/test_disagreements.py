@@ -69,10 +69,6 @@ def names(*instances, **changes):
         (process("a", inbox_retention=20), process("b", role="app", heartbeat_interval=60),
          ["contradiction:inbox_retention"]),
         (process("a", claim_lease=400), process("b", role="app", poller_delay=300), ["contradiction:dedup_window"]),
-        (process("a", retention="30d"), instance("old"), ["settings-ignored"]),
-        (process("a", retention="30d"), instance("old", "app"), []),
-        (process("a", GROUPS), instance("old", declared={"streams": {"room": 1}}), ["settings-ignored"]),
-        (process("a", GROUPS), instance("old"), []),
     ],
 )  # fmt: skip
 def test_two_processes(first, second, expected):

@@ -144,15 +144,6 @@ def test_a_pause_is_shown_everywhere_until_it_is_lifted(engine, database_url, re
 
 
 @ON_ONE_DATABASE
-def test_processes_of_an_older_release_are_named(engine, producer):
-    producer.beat()
-    producer.pauses.pause("all", reason="a restore")
-    assert "pause-ignored" not in [finding.name for finding in producer.diagnose()]
-    outbox.execute(engine, "UPDATE zzol_relay_instance SET counters = '{}'")
-    assert "pause-ignored" in [finding.name for finding in producer.diagnose()]
-
-
-@ON_ONE_DATABASE
 def test_a_relay_can_pause_what_it_declares_before_its_first_heartbeat(sqlite_engine, make_relay):
     relay = make_relay(sqlite_engine, [ORDERS], start=False)
     relay.consumer("billing", stream="orders")(lambda session, event: None)

@@ -121,9 +121,8 @@ def test_what_ends_the_finding(sign, stopped, worker, redis_client, database):
     add_old_entry(redis_client)
     assert levels(worker)["no-consumer:billing"] == "critical"
     if sign == "heartbeat":
-        # Every release has written at least this much.
         InstanceStore(database).beat(
-            b"o" * 16, "old", "0.1.0", "app", "closed", {"declared": {"consumers": {"billing": {}}}}
+            b"o" * 16, "other", "1.11.0", "app", "closed", {"declared": {"consumers": {"billing": {}}}}
         )
     elif sign == "lease":
         redis_client.set(f"{KEY}:group:billing:turn", "a process whose heartbeats do not arrive")

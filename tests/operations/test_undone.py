@@ -82,7 +82,7 @@ def test_a_worker_of_another_redis_is_no_sign_of_life(relay_tables, producer):
     for standing in ("next", "retired"):
         beat(standing.encode().ljust(16), standing, "1", "worker", "closed", {"redis_standing": standing})
     assert producer.status().backlog.worker_beat_age is None
-    beat(b"e" * 16, "of an earlier release", "1", "worker", "closed", {})
+    beat(b"e" * 16, "current", "1", "worker", "closed", {})
     assert producer.status().backlog.worker_beat_age is not None
 
 

@@ -291,9 +291,6 @@ def test_refusals_change_nothing(make, engine, database):
             relay.reshard(stream, shards)
     with ReshardStore(database).lock("room"), pytest.raises(ReshardError, match="another command"):
         relay.reshard("room", 2)
-    InstanceStore(database).beat(b"o" * 16, "old:1", "0.1.0", "app", "closed", {})
-    with pytest.raises(ReshardError, match=r"earlier release.*old:1"):
-        relay.reshard("room", 2)
     assert (layout(engine), relay.pauses.list()) == ([1], [])
 
 
@@ -394,8 +391,8 @@ def test_a_command_with_a_shorter_dedup_window_moves_all_deduplication_keys(make
 @pytest.mark.extended
 def test_a_process_with_a_longer_heartbeat_interval_is_waited_for(make, engine, database):
     relay = make(heartbeat_interval=0.5)
-    report = {"interval": 2.0, "follows_layouts": True, "declared": {"streams": {"room": 1}}}
-    InstanceStore(database).beat(b"s" * 16, "slow:1", "1.9.0", "app", "closed", report)
+    report = {"interval": 2.0, "declared": {"streams": {"room": 1}}}
+    InstanceStore(database).beat(b"s" * 16, "slow:1", "1.11.0", "app", "closed", report)
     execute(engine, "UPDATE zzol_relay_instance SET beat_at = beat_at - INTERVAL 1 SECOND")
     slow = [each for each in InstanceStore(database).all() if each.name == "slow:1"]
     with mock.patch.object(ReshardStore, "running", return_value=slow), pytest.raises(ReshardError, match="slow:1"):

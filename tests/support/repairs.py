@@ -1,6 +1,5 @@
 """A deployment that repairs Redis data loss one step at a time."""
 
-import uuid
 from contextlib import contextmanager
 from unittest import mock
 
@@ -11,7 +10,6 @@ from tests.support.restorable_redis import restorable_redis
 from tests.support.streams import entries, statuses
 from tests.support.waiting import wait_until
 from zzol_relay import Stream
-from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.base.redis.epochs import _EPOCH
 
 ROOM = Stream(name="room")
@@ -75,7 +73,3 @@ def without_info():
     """As if Redis did not say which process it is."""
     with mock.patch("zzol_relay.base.redis.epochs._EPOCH", _EPOCH.replace("'INFO'", "'NO-INFO'")):
         yield
-
-
-def start_an_earlier_release(here):
-    InstanceStore(here.worker._process.database).beat(uuid.uuid4().bytes, "web-7", "0.2.0.dev0", "app", "closed", {})

@@ -6,7 +6,6 @@ Usage: consumer_peer.py DATABASE_URL REDIS_URL OPTIONS. It stops at a line of in
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import json
 import sys
 import threading
@@ -102,39 +101,11 @@ class Player:
 
 
 def count_all_handlers_as_quick() -> None:
-    """Otherwise channels would not share a transaction on a slow machine. Each release has some of these names."""
+    """Otherwise channels would not share a transaction on a slow machine."""
     for name, module in list(sys.modules.items()):
-        for limit in (
-            "SLOW_HANDLER_SECONDS",
-            "BATCH_BUDGET_SECONDS",
-            "_TIME_SLICE_SECONDS",
-            "SLOW",
-            "_SLOW",
-            "SHARED_TIME",
-            "_SHARED_TIME",
-            "_TURN",
-            "_TIME_SLICE",
-            "_HOLDS_UP",
-        ):
+        for limit in ("SLOW_HANDLER_SECONDS", "BATCH_BUDGET_SECONDS", "_TIME_SLICE_SECONDS"):
             if name.startswith("zzol_relay.consumers.") and hasattr(module, limit):
                 setattr(module, limit, 60.0)
-
-
-def keep_gap_waits_in_order() -> None:
-    """In release 1.2, an entry whose gap wait has just ended can overtake an earlier one that is still set aside.
-
-    That depends on timing, so the results of that release are a usable reference only with today's rule.
-    """
-    if not zzol_relay.__version__.startswith("1.2."):
-        return
-    lanes = sys.modules["zzol_relay.consumers.lanes"].Lanes
-    next_batch = lanes._next_batch
-
-    def next_batch_in_order(self: Any, lane: Any, wanted: int | None) -> Any:
-        batch = next_batch(self, lane, wanted)
-        return dataclasses.replace(batch, waited=frozenset()) if lane.waiting else batch
-
-    lanes._next_batch = next_batch_in_order
 
 
 async def main(database_url: str, redis_url: str, options: dict[str, Any]) -> None:
@@ -149,11 +120,12 @@ async def main(database_url: str, redis_url: str, options: dict[str, Any]) -> No
         types=["order.paid"],
         on_gap=options["on_gap"],
         on_dead_letter=options["on_dead_letter"],
+        on_replay="apply",
+        own_transaction=False,
     )
     handler: Any = player.handle_async if is_async else player.handle
     declare(handler)
     count_all_handlers_as_quick()
-    keep_gap_waits_in_order()
     async with player.relay:
         print("ready", zzol_relay.__file__, flush=True)
         await asyncio.to_thread(sys.stdin.readline)

@@ -244,8 +244,8 @@ def test_everything_opens_and_goes_on(old_engine, settings, stored, make_relay, 
     assert answer.out.startswith("applied conversion of 676a3a6, 0001, 0002")
     for line in ("no pre-release process is", "stream room: 19 of 19 entries", "shop_outbox_event: 27 of 27 rows"):
         assert line in answer.err
-    assert "stream tap has the aggregate types room. If a hub" in answer.err
-    assert ("ZZOL_OLD_ROOMS=log=line" in answer.err, "ZZOL_OLD_ROOMS=room" in answer.err) == (True, False)
+    assert "stream tap has the aggregate types room. Its clients must subscribe" in answer.err
+    assert ("such as log:line/ABCD" in answer.err, "such as room:" in answer.err) == (True, False)
     assert cli(old_engine, settings, "migrate", "--check").code == 0
 
     keys = all_keys(settings.redis_url)

@@ -91,9 +91,8 @@ async def play(url, page, client):
     return [json.loads(newest[code])["room"] for code in codes], token, sockets
 
 
-@pytest.mark.filterwarnings("ignore:A token with the claim room")
 @pytest.mark.parametrize("commit", ["676a3a6", "a060b0e"])
-async def test_rooms_and_seats_survive_and_the_page_says_to_reload(
+async def test_rooms_and_seats_survive_a_reload_of_the_page(
     commit, tmp_path, engine, redis_server, redis_client, browser  # noqa: F811
 ):  # fmt: skip
     check_out(commit, tmp_path)
@@ -130,9 +129,6 @@ async def test_rooms_and_seats_survive_and_the_page_says_to_reload(
             id: (tick, position, finish) for id, (tick, position, _, finish) in race["game"]["racers"].items()
         }
 
-        words = "Load the page again" if commit == "676a3a6" else "This page cannot go on. Load it again"
-        await ann.page.get_by_text(words).first.wait_for()
-        await ann.page.screenshot(path=tmp_path / "old.png")
         await ann.page.reload()
         await ann.screen("lobby")
         assert "Bob" in await ann.page.inner_text("#screen")

@@ -1,4 +1,4 @@
-"""Release 1.0.0 never returns to a Redis that it has left. Its processes follow when one of this version does."""
+"""Release 1.0.0 never returns to a Redis that it has left. This version does, and publishes what was stuck."""
 
 import pytest
 
@@ -35,7 +35,7 @@ with relay(os.environ["RIGHT"]) as stuck:
         stuck.record(connection, "room:A", "t")
     stuck.beat()
     print("ready", zzol_relay.__file__, flush=True)
-    sys.stdin.read()
+    sys.stdin.readline()
 """
 
 
@@ -48,11 +48,13 @@ def test_a_deployment_that_the_release_has_left_stuck_heals(
     url = engine.url.render_as_string(hide_password=False)
     old = run_child(tmp_path / "worker.py", DATABASE_URL=url, PYTHONPATH=str(tmp_path), **servers)
     assert str(tmp_path) in old.wait_for_line("ready", 120)
-    new = make_relay(engine, worker=False, start=False)
+    new = make_relay(engine, start=False)
     assert [each.redis_standing for each in new.status().instances] == ["retired"]
+    old.send("stop")
+    wait_until(lambda: not new.status().instances)
 
     new.start()
     wait_until_seen(engine)
     record(new, engine)
     wait_until(lambda: [each.sequence for each in entries(redis_client)] == [1, 2], 60)
-    wait_until(lambda: [each.redis_standing for each in new.status().instances] == ["current", "current"])
+    wait_until(lambda: [each.redis_standing for each in new.status().instances] == ["current"])

@@ -1,4 +1,4 @@
-"""A rolling deploy from release 1.5 and its rollback, with backlogs, dead letters of both kinds and a client."""
+"""A rolling deploy from the previous release and its rollback, with backlogs, dead letters and a client."""
 
 import asyncio
 import json
@@ -10,12 +10,11 @@ import pytest
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import Peer
 from tests.support.outbox import column, execute
-from tests.support.releases import ROOT, check_out
+from tests.support.releases import PREVIOUS, ROOT, check_out
 from tests.support.streams import check_order, entries, statuses
 from tests.support.waiting import until
 from tests.upgrades.versions import Version
 
-RELEASE = "b89d84e3"
 PEER = Path(__file__).with_name("upgrade_peer.py")
 MAX_WAIT = 60
 
@@ -66,7 +65,7 @@ def by_channel(events):
 
 
 async def test_each_event_is_handled_once_and_in_order(tmp_path, engine, redis_server, redis_client, run_child):
-    check_out(RELEASE, tmp_path)
+    check_out(PREVIOUS, tmp_path)
     servers = {"DATABASE_URL": engine.url.render_as_string(hide_password=False), "ZZOL_REDIS_URL": redis_server.url}
     old = Version(run_child(PEER, "old", PYTHONPATH=str(tmp_path), **servers), tmp_path)
     new = Version(run_child(PEER, "new", PYTHONPATH=str(ROOT), **servers), ROOT)
@@ -102,8 +101,6 @@ async def test_each_event_is_handled_once_and_in_order(tmp_path, engine, redis_s
 
     audited = [json.loads(seen) for seen in column(engine, "SELECT seen FROM audited ORDER BY id")]
     handled = by_channel(event for _, _, event in audited)
-    # Release 1.5 may overtake a replay that another process has locked.
-    handled["order:failed-both"].sort(key=lambda event: event["sequence"])
     assert handled == expected
     for handler, is_replayed, event in audited:
         replayer = event["channel"].partition("-")[2]

@@ -1,4 +1,4 @@
-"""Samples of stored format 27, as literal bytes. Later releases must read them, and 1.10 must leave them alone.
+"""Samples of stored data, as literal bytes. Later releases must read them, and the previous one must keep them.
 
 Never edit a sample: users' databases contain such rows.
 """
@@ -11,7 +11,7 @@ import pytest
 from tests.support.consumers import KEY, ORDERS, add_entry
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
-from tests.support.releases import check_out
+from tests.support.releases import PREVIOUS, check_out
 from tests.support.waiting import wait_until
 from zzol_relay import Stream, migrate
 from zzol_relay.app.internals import process_of
@@ -91,8 +91,8 @@ def test_a_copy_keeps_its_id_and_deleted_entries_are_reported(samples, engine, m
     assert "deleted:billing" in [finding.name for finding in relay.diagnose()]
 
 
-def test_the_previous_release_ignores_them(samples, engine, database_url, redis_server, run_child, tmp_path):
-    check_out("31f0c7e", tmp_path)
+def test_the_previous_release_keeps_them(samples, engine, database_url, redis_server, run_child, tmp_path):
+    check_out(PREVIOUS, tmp_path)
     child = run_child(OLD, database_url, redis_server.url, str(tmp_path))
     assert child.wait_for_line("findings", 60) == "findings []"
     kept = column(engine, "SELECT progress FROM zzol_relay_duty WHERE name LIKE '%:%' ORDER BY name")

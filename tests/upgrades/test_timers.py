@@ -1,4 +1,4 @@
-"""A projection's timer fires once beside 1.9, which gives it one ID for the state 30 and another for 30.0."""
+"""A projection's timer that 1.9 has fired doesn't fire again, although 1.9 gave 30 and 30.0 different timer IDs."""
 
 import asyncio
 
@@ -12,6 +12,7 @@ from zzol_relay.projections import Timer
 
 pytestmark = [pytest.mark.upgrades]
 
+PRICES = {"room:A": 30, "room:B": 30.0}
 OLD = """
     import asyncio, sys
     sys.path.insert(0, sys.argv.pop())
@@ -45,32 +46,27 @@ def timers(state):
     return [Timer(1, "sold", state[0]), Timer(2, "new-done")] if state[1] == "new" else []
 
 
-async def test_a_timer_fires_once_whichever_release_is_first(
+async def test_a_timer_that_the_release_has_fired_does_not_fire_again(
     tmp_path, run_child, make_relay, sqlite_engine, sqlite_url, redis_server, redis_client
 ):
     def data_of(channel, type_):
         return [entry.data for entry in entries(redis_client) if (entry.subject, entry.type) == (channel, type_)]
 
-    async def fire(channel, price, *releases):
-        for release in releases:
+    async def fire(release):
+        for channel, price in PRICES.items():
             await relay.publish(channel, release, price)
-            await until(lambda release=release: data_of(channel, f"{release}-done"))
-        return repr(data_of(channel, "sold"))
+        await until(lambda: all(data_of(channel, f"{release}-done") for channel in PRICES))
 
     check_out("c5905d4", tmp_path)
     relay = make_relay(sqlite_engine, [Stream(name="room")], start=False, worker=False)
-    async with relay:
-        rooms = relay.projection("rooms", stream="room", state=tuple[float, str], apply=apply, timers=timers)
-        async with rooms:
-            await fire("room:saved", 30, "new")
-        async with rooms:
-            child = run_child(OLD, sqlite_url, redis_server.url, str(tmp_path))
-            await asyncio.to_thread(child.wait_for_line, "ready", 60)
-            sold = await asyncio.gather(
-                fire("room:saved", 30, "old"),
-                fire("room:A", 30, "old", "new"),
-                fire("room:B", 30, "new", "old"),
-                fire("room:C", 30.0, "old", "new"),
-                fire("room:D", 30.0, "new", "old"),
-            )
-    assert sold == ["[30]", "[30]", "[30]", "[30.0]", "[30.0]"]
+    child = run_child(OLD, sqlite_url, redis_server.url, str(tmp_path))
+    await asyncio.to_thread(child.wait_for_line, "ready", 60)
+    await fire("old")
+    child.send("stop")
+    await asyncio.to_thread(child.output)
+    # As if it had been killed before its first snapshot, which would have turned 30 into 30.0.
+    redis_client.delete(*redis_client.keys("*:projection:*"))
+
+    async with relay, relay.projection("rooms", stream="room", state=tuple[float, str], apply=apply, timers=timers):
+        await fire("new")
+    assert [repr(data_of(channel, "sold")) for channel in PRICES] == ["[30]", "[30.0]"]

@@ -1,4 +1,7 @@
-"""A release stores one of everything. This version migrates, reads it all, and finishes the work beside it."""
+"""A release stores one of everything. This version migrates, reads it all, and finishes the work.
+
+Only the previous release keeps running meanwhile.
+"""
 
 import asyncio
 from pathlib import Path
@@ -52,11 +55,22 @@ def versions(released, engine, redis_server, run_child):
     return old, new
 
 
+@pytest.mark.parametrize("released", [PREVIOUS], indirect=True)
+def test_everything_is_read_and_finished_beside_the_previous_release(versions, engine, make_relay, redis_client):
+    old, new = versions
+    entry, first = old("repeat")
+    stored = _check_reading(old, new, engine)
+    assert old("report") == stored
+    assert (first, new("repeat")) == (True, [entry, False])
+    operator = make_relay(engine, STREAMS, start=False, worker=False, redis_timeout=10)
+    _check_projections_and_clients(old, new, operator)
+    _check_finishing({"new": new, "old": old}, stored, operator, engine, redis_client)
+
+
 @pytest.mark.parametrize(
     ("_database_kind", "released"),
     [
         ("mariadb", OLDEST),
-        ("mariadb", PREVIOUS),
         ("mysql", OLDEST),
         *(
             pytest.param("mariadb", each, marks=pytest.mark.release)
@@ -66,24 +80,49 @@ def versions(released, engine, redis_server, run_child):
     ],
     indirect=True,
 )
-def test_everything_is_read_and_finished_beside_the_release(versions, engine, make_relay, redis_client):
+def test_everything_is_read_and_finished_after_an_older_release_has_stopped(versions, engine, make_relay, redis_client):
     old, new = versions
+    position = {}
+    old("tap")
+    assert old("project") == {"A": ["old: old"], "B": ["old: once"]}
+    assert not asyncio.run(_visit(old("hub"), position))
+    entry, first = old("repeat")
+    old("stop")
+    stored = _check_reading(old, new, engine)
+    _check_refusal(new, engine)
+    assert (first, new("repeat")) == (True, [entry, False])
+
+    new("tap")
+    assert new("project") == {"A": ["old: old", "new: new"], "B": ["old: once"]}
+    assert asyncio.run(_visit(new("hub"), position, "new"))
+    operator = make_relay(engine, STREAMS, start=False, worker=False, redis_timeout=10)
+    _check_finishing({"new": new}, stored, operator, engine, redis_client)
+
+
+def _check_reading(old, new, engine):
+    """Migrate, and check that this version reports what the release did. Return that report."""
     stored = old("report")
     assert statuses(engine) == {"PENDING": 4, "IN_PROGRESS": 1, "PUBLISHED": 5, "DEAD_LETTER": 1, "DISCARDED": 1}
     assert len(stored["rows"]) == 12
     assert all(stored.values()), stored
     assert {each["channel"] for each in stored["retries"]} == {"order:failing", "order:refused"}
-    entry, first = old("repeat")
-    assert first
 
     new("upgrade")
     assert not pending_revisions(engine)
     assert as_in(stored, new("report")) == stored
-    assert old("report") == stored
-    assert new("repeat") == [entry, False]
-    operator = make_relay(engine, STREAMS, start=False, worker=False, redis_timeout=10)
+    return stored
+
+
+def _check_refusal(new, engine):
+    """The release has left a heartbeat, as a killed process does. This version starts once that has expired."""
+    execute(engine, "UPDATE zzol_relay_instance SET beat_at = UTC_TIMESTAMP() + INTERVAL 1 HOUR")
+    assert "older than 1.11: old (" in new("start")
+    execute(engine, "UPDATE zzol_relay_instance SET beat_at = UTC_TIMESTAMP() - INTERVAL 1 HOUR")
+    assert new("start") == ""
+
+
+def _check_finishing(versions, stored, operator, engine, redis_client):
     assert {"dead-letters", "retries"} <= {finding.name for finding in operator.diagnose()}
-    _check_projections_and_clients(old, new, operator)
 
     # The procedures of the release work until they are replaced.
     commit_one(engine.url, "order:sql", '"called after the migration"')
@@ -99,22 +138,22 @@ def test_everything_is_read_and_finished_beside_the_release(versions, engine, ma
     operator.dead_letters.replay(DeadLetterFilter())
     operator.consumer_dead_letters.replay(DeadLetterFilter())
     operator.pauses.resume("stream", "mail")
-    new("work")
-    old("work")
+    for version in versions.values():
+        version("work")
 
+    shared = [f"{name} {number}" for name in versions for number in range(10)]
     expected = [
         "applied", "pending", "failed", "failing", "refused", "dead", "behind dead", "claimed", "scheduled", "called",
-        "called for later", "called after the migration", "called the new procedure",
-        *(f"{name} {number}" for name in ("new", "old") for number in range(10)),
+        "called for later", "called after the migration", "called the new procedure", *shared,
     ]  # fmt: skip
     wait_until(lambda: set(column(engine, "SELECT what FROM billed")) >= set(expected), 60)
     wait_until(lambda: statuses(engine).keys() == {"PUBLISHED", "DISCARDED"}, 60)
-    assert all(as_in(stored, version("report"))["dead letters"] == [] for version in versions)
-    for version in versions:
+    for version in versions.values():
+        assert as_in(stored, version("report"))["dead letters"] == []
         version("stop")
     billed = column(engine, "SELECT what FROM billed ORDER BY id")
     assert sorted(billed) == sorted(expected)
-    assert [each for each in billed if each in expected[-20:]] == expected[-20:]
+    assert [each for each in billed if each in shared] == shared
     check_order(entries(redis_client, "order"))
     assert sorted(each.data for each in entries(redis_client, "order")) == sorted([*expected, "rejected"])
     assert [each.data for each in entries(redis_client, "mail")] == ["paused"]
@@ -134,6 +173,7 @@ def test_everything_of_release_0_1_is_read_and_finished(versions, engine, make_r
     new("upgrade")
     # Release 0.1 does not list what waits for another attempt.
     assert as_in(stored, new("report")) | {"retries": []} == stored
+    _check_refusal(new, engine)
     assert new("repeat") == [entry, False]
     assert new("project") == {"B": ["new: once"]}
 
@@ -153,26 +193,26 @@ def test_everything_of_release_0_1_is_read_and_finished(versions, engine, make_r
     assert sorted(each.data for each in entries(redis_client, "order")) == sorted([*expected, "rejected"])
 
 
+async def _visit(port, positions, *missed):
+    peer = await Peer.open(f"ws://127.0.0.1:{port}/")
+    peer.positions = positions
+    await peer.ask("connect")
+    result = await peer.subscribe_retrying("A")
+    await peer.has(*missed)
+    await peer.cut()
+    return result.get("recovered", False)
+
+
 def _check_projections_and_clients(old, new, relay):
     """Each version goes on from the snapshots of the other, and from the position that it gave to a client."""
-
-    async def visit(port, positions, *missed):
-        peer = await Peer.open(f"ws://127.0.0.1:{port}/")
-        peer.positions = positions
-        await peer.ask("connect")
-        result = await peer.subscribe_retrying("A")
-        await peer.has(*missed)
-        await peer.cut()
-        return result.get("recovered", False)
-
     position = {}
     relay.publish_sync("room:A", "t", 1)
     ports = {version: version("hub") for version in (old, new)}
     assert old("project") == {"A": ["old: 1"], "B": ["old: once"]}
-    assert not asyncio.run(visit(ports[old], position))
+    assert not asyncio.run(_visit(ports[old], position))
     relay.publish_sync("room:A", "t", 2)
     assert new("project") == {"A": ["old: 1", "new: 2"], "B": ["old: once"]}
-    assert asyncio.run(visit(ports[new], position, 2))
+    assert asyncio.run(_visit(ports[new], position, 2))
     relay.publish_sync("room:A", "t", 3)
     assert old("project") == {"A": ["old: 1", "new: 2", "old: 3"], "B": ["old: once"]}
-    assert asyncio.run(visit(ports[old], position, 3))
+    assert asyncio.run(_visit(ports[old], position, 3))

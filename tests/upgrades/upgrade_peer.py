@@ -126,6 +126,21 @@ def upgrade():
     migrate(engine)
 
 
+def start():
+    """Returns why the relay refuses to start, if it does."""
+    try:
+        make_relay(worker=False).start().stop()
+    except zzol_relay.ConfigurationError as error:
+        return str(error)
+    return ""
+
+
+def tap():
+    relay = make_relay(worker=False)
+    relay.publish_sync(Event("room:A", "t", NAME))
+    relay.stop()
+
+
 def report():
     """What an operator can read."""
     with contextlib.ExitStack() as end:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from zzol_relay.app.shard_counts import ShardCounts
@@ -58,17 +57,10 @@ class Declarations:
             known = self._store.shards()
             differing = [name for name in declared if known.get(name) != declared[name].shards]
             processes = self._live_processes() if differing else []
-            in_use = _shards_of_earlier_releases(processes)
-            self._store.declare(declared.values(), in_use)
+            self._store.declare(declared.values())
             DurableStore(self._database).declare(declared.values())
             for name in differing:
-                if name not in known or any(self._declares_other_count(each, name) for each in processes):
-                    continue
-                if name in in_use:
-                    # The shard count was changed during a rollback to an older release, so the stored count is out of
-                    # date.
-                    self._store.set_shard_count(name, known[name], declared[name].shards)
-                else:
+                if name in known and not any(self._declares_other_count(each, name) for each in processes):
                     self._change_if_unused(name, known[name], declared[name].shards)
             self._has_declared = True
 
@@ -95,17 +87,3 @@ class Declarations:
                 for key in keys:
                     shards.fence(key)
                 self._shards.cache_count(name, new)
-
-
-def _shards_of_earlier_releases(processes: Sequence[Instance]) -> Mapping[str, int]:
-    """Return the shard counts used by processes on releases that predate resharding.
-
-    These processes can't adopt another count, so all others must use theirs. If they disagree, the oldest process wins.
-    """
-    earlier = [each for each in processes if not each.heartbeat.follows_layouts]
-    return {
-        name: shards
-        for each in sorted(earlier, key=lambda each: each.started_at, reverse=True)
-        for name, shards in each.heartbeat.declared.streams.items()
-        if 0 < shards <= 1024
-    }

@@ -24,8 +24,10 @@ from zzol_relay.app.declarations import Declarations
 from zzol_relay.app.shard_counts import ShardCounts
 from zzol_relay.base.context import ProcessContext
 from zzol_relay.base.database.connections.errors import log_failure
+from zzol_relay.base.deployment.old_releases import OldReleaseGuard
 from zzol_relay.base.deployment.pauses import KnownPauses
 from zzol_relay.base.deployment.sql.heartbeat import Heartbeat, RedisRole
+from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.deployment.sql.pauses import PauseStore
 from zzol_relay.base.effective_settings.sync import SettingsSync
@@ -78,6 +80,7 @@ class DeploymentView(Part):
         self._layouts = layouts
         self._setback_shards = SetbackShards(redis, settings.sequence_ttl)
         self._reading = threading.Lock()
+        self.old_releases = OldReleaseGuard(InstanceStore(database), settings.heartbeat_interval)
         self.pauses = KnownPauses(listener.on_resume)
         self.shards = ShardCounts(redis, settings, layouts, self._on_change)
         self.declarations = Declarations(database, redis, settings, layouts, self.shards)
@@ -106,8 +109,6 @@ class DeploymentView(Part):
         return replace(
             heartbeat,
             declared=replace(heartbeat.declared, streams=streams, on_dead_letter=self._settings.on_dead_letter),
-            respects_pauses=True,
-            follows_layouts=True,
             layouts=self._layouts.shards(),
             redis_url=mask_value(self._settings.redis_url),
         )
@@ -120,6 +121,8 @@ class DeploymentView(Part):
             self.settings_sync.read_if_stale()
             started = time.monotonic()
             pauses = self._pause_store.all()
+            # The poller and the consumers wait until the pauses are loaded, so a refusal here stops them too.
+            self.old_releases.check()
             was_declared = self.declarations.are_stored
             state = self._read_servers(with_shards=True)
             shards = state.shards
@@ -197,6 +200,8 @@ class DeploymentView(Part):
         try:
             self.refresh()
         except Exception as error:
+            if self.old_releases.refusal:
+                return False
             log_failure(_log, "could not read the pauses and the numbers of shards from the database", error)
             return False
         return True

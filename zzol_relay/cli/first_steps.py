@@ -27,7 +27,7 @@ _BY_KIND = {
     "other-redis": "zzol-relay settings",
     "setting": "zzol-relay settings",
     "contradiction": "zzol-relay settings",
-    "settings-ignored": "zzol-relay settings",
+    "old-release": "zzol-relay status",
     "group": f"{_REDIS} XINFO GROUPS KEY",
     "no-worker": "zzol-relay worker",
     "no-consumer": "zzol-relay worker MODULE:NAME",

@@ -21,9 +21,7 @@ from zzol_relay.dashboard.rate_limit import LoginLimiter, network_of
 
 Role = Literal["admin", "readonly"]
 
-SESSION = "zzol_relay_session"
-"""The name of the session cookie that all deployments share. Earlier releases know only this one."""
-_OWN_COOKIE_PREFIX = f"{SESSION}_"
+_COOKIE_PREFIX = "zzol_relay_session_"
 REMEMBER_BROWSER_SECONDS = 30 * 86400
 """How many seconds a browser is remembered after a login, even once its session expires (see ``login_delay``)."""
 
@@ -129,8 +127,8 @@ class Sessions:
     value shared by all processes, so they accept each other's sessions. The key also depends on the passwords, so
     changing a password ends all sessions. ``lifetime`` is in seconds.
 
-    Browsers share cookies between the ports of a host, so another deployment's dashboard can overwrite the ``SESSION``
-    cookie. A login therefore also stores the session in a cookie whose name is derived from the signing key.
+    Browsers share cookies between the ports of a host, so the cookie's name is derived from the signing key. That keeps
+    another deployment's dashboard from overwriting it.
     """
 
     def __init__(self, access: Access, *, lifetime: float, secret: Callable[[], Awaitable[bytes]]) -> None:
@@ -138,7 +136,7 @@ class Sessions:
         self._lifetime = int(lifetime)
         self._secret = secret
         self._serializer: URLSafeTimedSerializer | None = None
-        self._own_cookie = ""
+        self._cookie_name = ""
         self._limiter = LoginLimiter()
         self._revoked: dict[str, None] = {}
 
@@ -181,35 +179,23 @@ class Sessions:
         clean = "".join(char for char in name if char.isprintable()).strip()[:_MAX_NAME_LENGTH] or "operator"
         return str((await self._signing()).dumps([clean, role, secrets.token_hex(8)]))
 
-    async def cookie_names(self) -> list[str]:
-        """Return the names of the cookies that a login sets."""
+    async def cookie_name(self) -> str:
+        """Return the name of this deployment's session cookie."""
         await self._signing()
-        return [SESSION, self._own_cookie]
-
-    async def cookies_to_read(self, request: Request) -> list[str]:
-        """Return the names of the cookies that may hold this request's session, without a needless database query.
-
-        ``SESSION`` comes first. Every release sets it, so if it is valid here, it belongs to the latest login.
-        """
-        if any(name.startswith(_OWN_COOKIE_PREFIX) for name in request.cookies):
-            return await self.cookie_names()
-        return [SESSION]
+        return self._cookie_name
 
     async def end(self, request: Request) -> None:
         """Revoke the session in this process. Other processes accept a copy of the cookie until the session expires."""
-        for session in await self._sessions(request, self._lifetime):
+        if session := await self._session(request, self._lifetime):
             while len(self._revoked) >= _MAX_REVOKED:
                 del self._revoked[next(iter(self._revoked))]
             self._revoked[session[2]] = None
 
     async def _session(self, request: Request, max_age: int) -> tuple[str, Role, str] | None:
-        sessions = await self._sessions(request, max_age)
-        return sessions[0] if sessions else None
-
-    async def _sessions(self, request: Request, max_age: int) -> list[tuple[str, Role, str]]:
-        names = await self.cookies_to_read(request)
-        decoded = [await self._decode(request.cookies.get(name), max_age) for name in names]
-        return [session for session in decoded if session is not None]
+        # The name may take a database query, which a visitor without any session cookie must not cause.
+        if not any(name.startswith(_COOKIE_PREFIX) for name in request.cookies):
+            return None
+        return await self._decode(request.cookies.get(await self.cookie_name()), max_age)
 
     async def _decode(self, cookie: str | None, max_age: int) -> tuple[str, Role, str] | None:
         """Return (name, role, session ID) if the session is valid, not revoked and at most ``max_age`` seconds old."""
@@ -224,7 +210,7 @@ class Sessions:
     async def _signing(self) -> URLSafeTimedSerializer:
         if self._serializer is None:
             key = await ThreadPool("dashboard").run(_key, self.access, await self._secret())
-            self._own_cookie = _OWN_COOKIE_PREFIX + hmac.digest(key, b"cookie name", "sha256").hex()[:12]
+            self._cookie_name = _COOKIE_PREFIX + hmac.digest(key, b"cookie name", "sha256").hex()[:12]
             self._serializer = URLSafeTimedSerializer(key, salt="zzol-relay session")
         return self._serializer
 

@@ -12,26 +12,21 @@ from zzol_relay.operations.statistics.trends import quantile
 
 @dataclasses.dataclass(slots=True)
 class ConsumerRow:
-    """A consumer's activity over roughly the last minute. ``unmeasured`` counts processes without statistics."""
+    """A consumer's activity over roughly the last minute."""
 
     name: str
     processes: int = 0
-    unmeasured: int = 0
     slow_calls: int = 0
     is_paused: bool = False
     activities: list[Activity] = dataclasses.field(default_factory=list)
 
     @property
-    def is_measured(self) -> bool:
-        return self.processes > self.unmeasured
-
-    @property
     def throughput(self) -> float | None:
-        return sum(each.handled / max(1.0, each.window) for each in self.activities) if self.is_measured else None
+        return sum(each.handled / max(1.0, each.window) for each in self.activities) if self.processes else None
 
     @property
     def failed(self) -> int | None:
-        return sum(each.failed for each in self.activities) if self.is_measured else None
+        return sum(each.failed for each in self.activities) if self.processes else None
 
     @property
     def mean(self) -> float | None:
@@ -67,8 +62,6 @@ def consumer_rows(sample: Sample, heartbeat_interval: float) -> list[ConsumerRow
             row.is_paused = any(pause.covers("consumer", name) for pause in sample.pauses)
             if name in heartbeat.slow:
                 row.slow_calls += heartbeat.slow[name].count
-            if heartbeat.activity is None:
-                row.unmeasured += 1
-            elif name in heartbeat.activity:
+            if name in heartbeat.activity:
                 row.activities.append(heartbeat.activity[name])
     return [rows[name] for name in sorted(rows)]

@@ -121,9 +121,6 @@ def job_routes(site: Site) -> list[Route]:
     jobs = JobPages(site)
     return [
         Route("/jobs/{id}", site.page(jobs.job, load_header=False)),
-        Route("/jobs/{id}/stop", site.action(jobs.stop), methods=["POST"]),
-        # The Stop button uses this path because earlier releases reject it. At /stop, they would accept the
-        # request but ignore it.
         Route("/jobs/{id}/request-stop", site.action(jobs.stop), methods=["POST"]),
     ]
 

@@ -49,20 +49,19 @@ class Login:
             return self._render(request, next_path, "Wrong password.", 401)
         response = RedirectResponse(f"{root(request)}{next_path}", 303)
         session = await sessions.begin(form.get("name"), role)
-        # The cookies deliberately outlive the session, so that the login rate limiter still recognizes this browser.
-        for name in await sessions.cookie_names():
-            response.set_cookie(
-                name, session, max_age=REMEMBER_BROWSER_SECONDS,
-                path=root(request) or "/", httponly=True, samesite="lax", secure=_uses_https(request),
-            )  # fmt: skip
+        # The cookie deliberately outlives the session, so that the login rate limiter still recognizes this browser.
+        response.set_cookie(
+            await sessions.cookie_name(), session, max_age=REMEMBER_BROWSER_SECONDS,
+            path=root(request) or "/", httponly=True, samesite="lax", secure=_uses_https(request),
+        )  # fmt: skip
         _log.info("login to the dashboard", extra={"client": client, "role": role})
         return response
 
     async def log_out(self, request: Request, viewer: Viewer, form: Form) -> Response:
         await self._site.sessions.end(request)
         response = RedirectResponse(f"{root(request)}/login", 303)
-        for name in await self._site.sessions.cookies_to_read(request):
-            response.delete_cookie(name, path=root(request) or "/")
+        if self._site.sessions.access.has_login:
+            response.delete_cookie(await self._site.sessions.cookie_name(), path=root(request) or "/")
         return response
 
     def _check_enabled(self) -> None:

@@ -73,11 +73,7 @@ def check_delivery(settings: Settings, engine: Engine | None = None) -> list[Che
         *check_old_shards(settings, report_incomplete=True),
         line("stream keys", ("shard",), "no other program has taken the shards' Redis keys", fails=True),
         shared,
-        line(
-            "settings",
-            ("setting", "contradiction", "settings-ignored"),
-            "the running processes agree on their settings",
-        ),
+        line("settings", ("setting", "contradiction"), "the running processes agree on their settings"),
         line("waiting events", causes, _intended_waits(sample) or "nothing is holding up events"),
         # If events are waiting, the "waiting events" check already reports a missing worker.
         *([] if waiting else missing_worker(sample, settings)),

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from zzol_relay.base.background.jobs import Job
 from zzol_relay.base.context import DeploymentCache, JobControl, ProcessContext
 from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
-from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.part import Part
@@ -83,7 +82,6 @@ class Recovery(Part, Safeguards):
 
         # Detects events that Redis has lost and requeues them for the poller.
         repairs = RepairStore(database)
-        instances = InstanceStore(database)
         timeline = TimelineStore(database, settings)
         self.loss_check = LossCheck(
             store=VerificationStore(database),
@@ -95,7 +93,6 @@ class Recovery(Part, Safeguards):
             make_repair=lambda: Repair(
                 store=repairs,
                 verifier=verifier,
-                instances=instances,
                 timeline=timeline,
                 settings=settings,
                 on_pending=outbox.resume,
@@ -130,7 +127,6 @@ class Recovery(Part, Safeguards):
     def report(self, heartbeat: Heartbeat) -> Heartbeat:
         return replace(
             heartbeat,
-            repairs_losses=True,
             redis=self._current_redis.id,
             redis_standing=self._current_redis.role,
             setback_waits=self.detector.problem,

@@ -145,9 +145,6 @@ class Drafts:
 
     def _refuse_if_impossible(self) -> None:
         """Check the preconditions. This runs before the copy and after the drain, so it can cancel a change late."""
-        earlier = [each.name for each in self._change.running() if not each.heartbeat.follows_layouts]
-        if earlier:
-            raise ReshardError(f"these processes run an earlier release; upgrade or stop them: {', '.join(earlier)}")
         if self._store.has_open_loss(self._change.old):
             raise ReshardError("Redis has lost events; run 'zzol-relay republish' or 'zzol-relay dismiss-loss' first")
 

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import KEY, execute, record
-from tests.support.repairs import ROOM, start_an_earlier_release, without_info
+from tests.support.repairs import ROOM, without_info
 from tests.support.restorable_redis import restorable_redis
 from tests.support.streams import entries, entries_in_order, statuses
 from tests.support.waiting import wait_until
@@ -310,19 +310,16 @@ def test_a_check_that_was_overtaken_saves_nothing(deploy):
 @pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize(
-    ("settings", "before", "lose", "why"),
+    ("settings", "lose", "why"),
     [
-        ({"restore": "manual"}, None, "FLUSHALL", '"manual"'),
-        ({"restore_bytes": 100}, None, "FLUSHALL", "restore_bytes"),
-        ({}, start_an_earlier_release, "FLUSHALL", "web-7 runs an earlier release"),
-        ({}, None, f"DEL {KEY}", "deleted by hand"),
+        ({"restore": "manual"}, "FLUSHALL", '"manual"'),
+        ({"restore_bytes": 100}, "FLUSHALL", "restore_bytes"),
+        ({}, f"DEL {KEY}", "deleted by hand"),
     ],
 )
-def test_what_cannot_be_repaired_alerts_the_operator_once_and_holds_nothing_up(deploy, settings, before, lose, why):
+def test_what_cannot_be_repaired_alerts_the_operator_once_and_holds_nothing_up(deploy, settings, lose, why):
     here = deploy(**settings)
     here.publish("A", 3)
-    if before:
-        before(here)
     here.redis.execute_command(*lose.split())
     here.publish("A")
     assert here.sequences() == [4]

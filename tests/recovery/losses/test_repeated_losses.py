@@ -6,9 +6,9 @@ import pytest
 
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import KEY, column, execute, record
-from tests.support.repairs import start_an_earlier_release
 from zzol_relay import Stream
 from zzol_relay.recovery.losses.redis.verification import Verifier
+from zzol_relay.recovery.losses.repair import Repair
 from zzol_relay.recovery.losses.sql.verification import VerificationStore
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
@@ -41,11 +41,10 @@ def test_a_loss_that_was_left_to_the_operator_does_not_hide_a_larger_one(behind,
     here.publish("A", 3)
     here.older.save()
     here.publish("B")
-    start_an_earlier_release(here)
-    here.older.come_back()
-    here.settle()
+    with mock.patch.object(Repair, "_refusal", return_value="it is too large"):
+        here.older.come_back()
+        here.settle()
     assert here.worker.republish.dismiss() == 1
-    execute(here.engine, "DELETE FROM zzol_relay_instance WHERE name = 'web-7'")
 
     here.redis.flushall()
     here.settle()

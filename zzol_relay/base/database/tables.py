@@ -248,8 +248,7 @@ class Tables:
             # NULL unless the stream is durable.
             Column("durable_epoch", ascii_name(32)),
             Column("keep_ms", BigInteger),
-            # Only read by earlier releases. They treat a sequence number reused after this time as evidence of a
-            # database restore that durable_epoch doesn't reflect yet.
+            # Unused. It stays because 1.11 writes it, and migrations only add.
             Column("reuse_counts_from", utc_datetime()),
         )
         # One row per event that a consumer has handled.

@@ -66,8 +66,6 @@ class ProcessSettings(NamedTuple):
     values: Values
     seconds: float = 0.0
     age: float = 0.0
-    is_inferred: bool = False
-    """True if the values were inferred because the process doesn't report them. Such values never become pending."""
 
 
 class Pending(msgspec.Struct, frozen=True):
@@ -202,9 +200,8 @@ class EffectiveSettings:
     def renewed_pending(self) -> list[Pending]:
         """Return the pending increases, updated with the running processes' values and uptimes."""
         pending = {(each.key, each.value): each for each in self.pending}
-        reported = [process for process in self.running if not process.is_inferred]
         # Go from oldest to newest, because an older process may bridge the gap before a newer one started.
-        for process in sorted(reported, key=lambda process: process.seconds, reverse=True):
+        for process in sorted(self.running, key=lambda process: process.seconds, reverse=True):
             for key, value in process.values.items():
                 before = pending.get((key, value), Pending(key, value, age=process.age))
                 pending[key, value] = before.renewed_by(process)

@@ -17,7 +17,7 @@ import orjson
 from sqlalchemy import CompoundSelect, Connection, Executable, Select, func, literal, null, select, union_all, update
 from sqlalchemy.exc import IntegrityError
 
-from zzol_relay.base.config.settings import DEFAULT_STREAM_RETENTION, Settings
+from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.audit import write_audit
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import seconds_since, utc_now
@@ -25,7 +25,7 @@ from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
 from zzol_relay.base.deployment.sql.instances import heartbeat_timeout
 from zzol_relay.base.deployment.sql.layouts import StreamLayout
-from zzol_relay.base.effective_settings.rules import EffectiveSettings, Pending, ProcessSettings, Value, Values, key_of
+from zzol_relay.base.effective_settings.rules import EffectiveSettings, Pending, ProcessSettings, Values, key_of
 from zzol_relay.base.errors import RelayError
 
 _ROW = "settings"
@@ -58,15 +58,10 @@ class _CachedProcess(NamedTuple):
     name: str
     values: Values
     interval: float
-    is_inferred: bool = False
-    """True if the values were inferred because the process runs an older release.
-
-    Inferred values may have come from a different process, so they are never stored.
-    """
     consumed_streams: frozenset[str] = frozenset()
 
     def reported(self, age: float, seconds: float) -> ProcessSettings:
-        return ProcessSettings(self.name, self.values, 0.0 if self.is_inferred else seconds, age, self.is_inferred)
+        return ProcessSettings(self.name, self.values, seconds, age)
 
 
 class SettingsStore:
@@ -99,7 +94,7 @@ class SettingsStore:
         if own is not None:
             self._known[own[0]] = _CachedProcess(own[1].process, own[1].values, self._interval)
             times[own[0]] = (0.0, times.get(own[0], (0.0, 0.0))[1])
-        self._cache_heartbeats(connection, times.keys() - self._known.keys(), layouts)
+        self._cache_heartbeats(connection, times.keys() - self._known.keys())
         running = {id_: each for id_, each in self._known.items() if times[id_][0] <= heartbeat_timeout(each.interval)}
         self._record_departed(running)
         pending = next((row for row in rows if row.kind == "pending"), None)
@@ -171,7 +166,7 @@ class SettingsStore:
         except IntegrityError:
             return False
 
-    def _cache_heartbeats(self, connection: Connection, ids: set[bytes], layouts: Mapping[str, StreamLayout]) -> None:
+    def _cache_heartbeats(self, connection: Connection, ids: set[bytes]) -> None:
         if not ids:
             return
         c = self._db.tables.instance.c
@@ -179,10 +174,9 @@ class SettingsStore:
             select(c.instance_id, c.name, c.counters).where(c.instance_id.in_(sorted(ids)))
         ):
             heartbeat = Heartbeat.read(orjson.loads(counters))
-            values = _inferred_values(heartbeat, layouts) if heartbeat.named is None else heartbeat.named
             consumed = frozenset(each.stream for each in heartbeat.declared.consumers.values())
             self._known[bytes(id_)] = _CachedProcess(
-                name, values, heartbeat.interval or self._interval, heartbeat.named is None, consumed
+                name, heartbeat.named, heartbeat.interval or self._interval, consumed
             )
 
     def _record_departed(self, running: dict[bytes, _CachedProcess]) -> None:
@@ -252,22 +246,6 @@ def _all(tables: Tables) -> CompoundSelect[Any]:
         stored,
         pending.where(lease_columns.name == _PENDING_ROW),
     )
-
-
-def _inferred_values(heartbeat: Heartbeat, layouts: Mapping[str, StreamLayout]) -> Values:
-    """Infer the explicit settings of a process whose release doesn't report them.
-
-    Such a process writes its stream settings to ``relay_stream`` at startup. Default values are treated as unset.
-    """
-    values: dict[str, Value] = {}
-    if heartbeat.declared.on_dead_letter == "block":
-        values["on_dead_letter"] = "block"
-    for stream in heartbeat.declared.streams.keys() & layouts.keys():
-        layout = layouts[stream]
-        values[key_of(stream, "groups")] = layout.has_groups
-        if layout.retention_ms != DEFAULT_STREAM_RETENTION * 1000:
-            values[key_of(stream, "retention")] = layout.retention_ms / 1000
-    return values
 
 
 def _decoded(progress: bytes | None) -> dict[str, Any]:

@@ -381,10 +381,7 @@ def _trimming(facts: RedisFacts) -> Check:
     if facts.by_time is None:
         return not_checked(["trimming"], "the list of streams with consumers couldn't be read")[0]
     if facts.by_time:
-        fix = (
-            "declare their streams with groups=True in your application, and upgrade processes that run release 1.2 or"
-            " earlier; otherwise, consumers may miss events"
-        )
+        fix = "declare their streams with groups=True in your application; otherwise, consumers may miss events"
         found = f"these shards have consumers, but are trimmed by age alone: {', '.join(facts.by_time)}"
         return Check("trimming", "warn", found, fix)
     return Check("trimming", "ok", "Redis keeps events until consumers have handled them")

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from zzol_relay.base.config.settings import DEFAULT_STREAM_RETENTION, UNSET_DEFAULTS, Settings
+from zzol_relay.base.config.settings import UNSET_DEFAULTS, Settings
 from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
 from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.base.effective_settings.rules import (
@@ -32,7 +32,7 @@ from zzol_relay.base.effective_settings.rules import (
 from zzol_relay.base.redis.keys import logical_stream
 from zzol_relay.operations.compared_settings import MAY_DIFFER
 from zzol_relay.operations.diagnosis import Finding
-from zzol_relay.operations.formatting import first_five, format_duration, format_names, format_size
+from zzol_relay.operations.formatting import first_five, format_duration, format_size
 
 if TYPE_CHECKING:
     from zzol_relay.operations.sample import Sample
@@ -60,7 +60,6 @@ def disagreements(sample: Sample, settings: Settings) -> Iterator[Finding]:
     yield from _different_values(running)
     yield from _different_per_user(running, effective_settings)
     yield from _contradictions(running, effective_settings)
-    yield from _earlier_releases(running, effective_settings)
     yield from _undeclared_groups(sample, running, effective_settings)
 
 
@@ -95,13 +94,13 @@ def _running(instances: Iterable[Instance], settings: Settings) -> list[_Process
 
 
 def _resolver(running: Iterable[_Process], stored: Values) -> EffectiveSettings:
-    claims = [ProcessSettings(each.name, each.heartbeat.named or {}) for each in running]
+    claims = [ProcessSettings(each.name, each.heartbeat.named) for each in running]
     return EffectiveSettings(running=claims, stored=stored)
 
 
 def _least_safe_worker_value(name: str, running: Iterable[_Process], effective_settings: EffectiveSettings) -> Any:
     """Return the least safe value among the workers, since any of them may act on it, or None if it is unknown."""
-    named = [each.heartbeat.named for each in running if each.polls and each.heartbeat.named is not None]
+    named = [each.heartbeat.named for each in running if each.polls]
     # The daily cleanup adopts a shorter retention period only once it has been stored in the database.
     values = [
         effective_settings.value(name, each.get(name, UNSET_DEFAULTS[name]), cautious=name in RETENTIONS)
@@ -113,7 +112,7 @@ def _least_safe_worker_value(name: str, running: Iterable[_Process], effective_s
 def _different_values(running: Sequence[_Process]) -> Iterator[Finding]:
     by_key: dict[str, dict[Value, list[str]]] = {}
     for each in running:
-        for key, value in {**each.heartbeat.settings, **(each.heartbeat.named or {})}.items():
+        for key, value in {**each.heartbeat.settings, **each.heartbeat.named}.items():
             by_key.setdefault(key, {}).setdefault(value, []).append(each.name)
     for key, by_value in sorted(by_key.items()):
         is_compared = key not in MAY_DIFFER and not key.endswith((".groups", ".per_user"))
@@ -194,35 +193,6 @@ def _contradictions(running: Sequence[_Process], effective_settings: EffectiveSe
                 f" ({delay:g} s in {recorder}) and claim_lease ({lease:g} s in {poller}).",
                 "Make dedup_window longer than that sum. Otherwise, events may be published twice after a crash.",
             )
-
-
-def _earlier_releases(running: Sequence[_Process], effective_settings: EffectiveSettings) -> Iterator[Finding]:
-    ignored = {each.name: _ignored_by(each, effective_settings) for each in running if each.heartbeat.named is None}
-    names = [name for name, keys in ignored.items() if keys]
-    if names:
-        keys = sorted({key for keys in ignored.values() for key in keys})
-        yield _warning(
-            "settings-ignored",
-            f"The deployment's {format_names(keys, 'value for', 'values for')} can't take effect in"
-            f" {format_names(names, 'process', 'processes')}.",
-            "Releases up to 1.2 use only their own settings, so they may delete events that other processes keep, or"
-            " publish events that a dead letter should block. Upgrade each of these processes. Until then, configure"
-            " them with the same values.",
-        )
-
-
-def _ignored_by(process: _Process, effective_settings: EffectiveSettings) -> list[str]:
-    """Return the settings whose effective value is safer than the default that this older process may be using."""
-    declared = process.heartbeat.declared
-    consumed = {each.stream for each in declared.consumers.values()}
-    defaults: dict[str, Value] = {name: UNSET_DEFAULTS[name] for name in RETENTIONS if process.polls}
-    if declared.on_dead_letter != "block":
-        defaults["on_dead_letter"] = UNSET_DEFAULTS["on_dead_letter"]
-    for stream in declared.streams:
-        defaults[key_of(stream, "retention")] = DEFAULT_STREAM_RETENTION
-        if stream not in consumed:
-            defaults[key_of(stream, "groups")] = False
-    return [key for key, default in defaults.items() if effective_settings.value(key, default) != default]
 
 
 def _undeclared_groups(

@@ -9,7 +9,6 @@ from datetime import datetime, timedelta
 
 from zzol_relay.base.batches import batched
 from zzol_relay.base.config.settings import Settings
-from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.keys import logical_stream
@@ -61,14 +60,12 @@ class Repair:
         *,
         store: RepairStore,
         verifier: Verifier,
-        instances: InstanceStore,
         timeline: TimelineStore,
         settings: Settings,
         on_pending: Callable[[], None],
     ) -> None:
         self._store = store
         self._verifier = verifier
-        self._instances = instances
         self._timeline = timeline
         self._settings = settings
         self._on_pending = on_pending
@@ -174,9 +171,6 @@ class Repair:
         """
         if self._settings.restore == "manual":
             return 'the setting restore is "manual"'
-        if self._earlier_release:
-            # That release lets new events overtake lost ones, and its readers would receive duplicates.
-            return f"the process {self._earlier_release} runs an earlier release"
         if not knows_shard:
             return "no worker had seen the stream before, so nobody knows what its consumers still need"
         if was_deleted:
@@ -246,11 +240,6 @@ class Repair:
         """
         timeline = self._database_state.timeline.value
         return timeline.setbacks if timeline else {}
-
-    @functools.cached_property
-    def _earlier_release(self) -> str:
-        running = (each for each in self._instances.all() if not each.is_silent(self._settings.heartbeat_interval))
-        return next((each.name for each in running if not each.heartbeat.repairs_losses), "")
 
 
 def _redis_has_seen(memory: DedupState, event: MissingEvent) -> bool:

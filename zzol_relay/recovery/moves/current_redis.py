@@ -157,7 +157,7 @@ class CurrentRedis:
         """
         processes = InstanceStore(self._database).all()
         living = (each for each in processes if not each.is_silent(self._settings.heartbeat_interval))
-        urls = {each.heartbeat.redis_url for each in living if each.heartbeat.redis in (self.id, None)}
+        urls = {each.heartbeat.redis_url for each in living if each.heartbeat.redis == self.id}
         return urls == {mask_value(self._settings.redis_url)}
 
     def _stay_visible(self) -> None:
@@ -178,7 +178,7 @@ class CurrentRedis:
 
         living = [RedisUser(self.id, self._is_worker)]
         for process in InstanceStore(self._database).all():
-            redis = _redis_of(process, named)
+            redis = process.heartbeat.redis
             if redis and not is_too_long(process.beat_age):
                 living.append(RedisUser(redis, "worker" in process.role))
         return may_take_over(self.id, named.id, living, worker_is_overdue=is_too_long(activity.without_worker))
@@ -258,7 +258,7 @@ def is_another_redis(database: Database, redis: Servers, settings: Settings, pro
     found = RedisId(redis, settings.key_prefix, state.identity.deployment).read()
     living = [each for each in processes if not each.is_silent(settings.heartbeat_interval)]
     if found:
-        return all(_redis_of(each, named) != found for each in living)
+        return all(each.heartbeat.redis != found for each in living)
     if named.address != _address_of(settings):
         return True
     # The same address can refer to different servers, such as localhost on two machines. If this is the right Redis and
@@ -274,13 +274,6 @@ def _address_of(settings: Settings) -> str:
     return short_hash(url)
 
 
-def _redis_of(process: Instance, named: NamedRedis) -> str:
-    """Return the ID of the process's Redis, or '' if the process hasn't connected to it yet."""
-    redis = process.heartbeat.redis
-    # Earlier releases don't report which Redis they use, so assume the current one.
-    return named.id if redis is None else redis
-
-
 def _users(named: NamedRedis, processes: Sequence[Instance], settings: Settings) -> list[Instance]:
     living = (each for each in processes if not each.is_silent(settings.heartbeat_interval))
-    return [each for each in living if _redis_of(each, named) == named.id]
+    return [each for each in living if each.heartbeat.redis == named.id]

@@ -13,7 +13,6 @@ from sqlalchemy import Connection, select, update
 
 from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.tables import Tables
 
 
@@ -39,7 +38,7 @@ class DurableStore:
             change = update(t).where(t.c.name == stream.name)
             if stream.durable:
                 switch_on = change.where(t.c.durable_epoch.is_(None))
-                changes.append(switch_on.values(durable_epoch=new_epoch(), reuse_counts_from=utc_now()))
+                changes.append(switch_on.values(durable_epoch=new_epoch()))
             elif stream.durable is not None:
                 changes.append(change.values(durable_epoch=None))
             if stream.keep is not None:

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 
-class Standing(StrEnum):
+class RedisRole(StrEnum):
     """The role that a process's Redis server has in the deployment."""
 
     CURRENT = "current"
@@ -92,7 +92,7 @@ class Declared(msgspec.Struct, frozen=True):
     consumers: Mapping[str, DeclaredConsumer] = {}
 
 
-class ReportedMisfits(msgspec.Struct, frozen=True):
+class ReportedValidationErrors(msgspec.Struct, frozen=True):
     """The validation errors of a projection's state."""
 
     set_aside: int = 0
@@ -109,12 +109,6 @@ class Suspicion(msgspec.Struct, frozen=True):
     advice: str = ""
 
 
-# These are aliases rather than renames because applications can get both classes from ``Instance.heartbeat``, and
-# pickles refer to classes by name.
-RedisRole = Standing
-ReportedValidationErrors = ReportedMisfits
-
-
 class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     health: ReportedHealth = ReportedHealth()
     ages: Mapping[str, Sequence[int]] = {}
@@ -122,8 +116,8 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     direct_totals: Sequence[tuple[int, int]] = ()
     """See ``Counters.direct_totals``."""
     declared: Declared = Declared()
-    named: Mapping[str, float | bool | str] | None = None
-    """The explicitly configured settings (see ``base/effective_settings``). None if the release doesn't report them."""
+    named: Mapping[str, float | bool | str] = {}
+    """The explicitly configured settings (see ``base/effective_settings``)."""
     settings: Mapping[str, float | bool | str] = {}
     """The settings that ``operations/compared_settings.py`` compares between processes."""
     per_user: Mapping[str, Sequence[str]] = {}
@@ -138,22 +132,23 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     """For each consumer whose buffer is too full to read more entries, the number of waiting channels."""
     slow: Mapping[str, SlowCalls] = {}
     """For each consumer, the long-running handler calls."""
-    activity: Mapping[str, Activity] | None = None
-    """The recent activity of each consumer that isn't idle. None if the release doesn't measure handler calls."""
+    activity: Mapping[str, Activity] = {}
+    """The recent activity of each consumer that isn't idle."""
     misfits: Mapping[str, ReportedValidationErrors] = {}
     """For each projection, the state validation errors."""
     suspicions: Sequence[Suspicion] = ()
     overloaded: bool = False
     broken_shards: Mapping[str, str] = {}
     """For each shard that rejects writes, the error message."""
-    respects_pauses: bool = False
-    repairs_losses: bool = False
-    follows_layouts: bool = False
+    # Release 1.11 reads these three. Without them, it would stop repairing data loss and refuse to reshard.
+    respects_pauses: bool = True
+    repairs_losses: bool = True
+    follows_layouts: bool = True
     layouts: Mapping[str, int] = {}
     """The number of shards that the process uses for each stream."""
     reads: Mapping[str, Mapping[str, str]] = {}
     """For each stream being resharded, how far the subscriptions have read in each shard."""
-    redis: str | None = None
+    redis: str = ""
     """The ID of the Redis server that the process uses, or '' if there is no ID yet."""
     redis_standing: RedisRole = RedisRole.CURRENT
     setback_waits: str = ""

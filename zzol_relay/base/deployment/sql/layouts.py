@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -43,16 +43,15 @@ class LayoutStore:
         """Return each stream's layout, keyed by stream name."""
         return self._db.run_autocommit("layouts", self._read)
 
-    def declare(self, streams: Iterable[Stream], in_use: Mapping[str, int] | None = None) -> None:
-        """Insert any streams that aren't stored yet. Shard counts in ``in_use`` override the declared counts."""
+    def declare(self, streams: Iterable[Stream]) -> None:
+        """Insert any streams that aren't stored yet."""
         t = self._t
         wanted = {each.name: StreamLayout(each.shards, round(each.retention * 1000), each.groups) for each in streams}
 
         def work(connection: Connection) -> None:
             for name in sorted(wanted.keys() - self._read(connection).keys()):
-                layout = wanted[name]._replace(shards=(in_use or {}).get(name, wanted[name].shards))
                 with suppress(IntegrityError), connection.begin_nested():
-                    connection.execute(t.insert().values(name=name, **layout._asdict()))
+                    connection.execute(t.insert().values(name=name, **wanted[name]._asdict()))
 
         if wanted:
             self._db.run("layouts", work)

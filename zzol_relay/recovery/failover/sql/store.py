@@ -281,9 +281,7 @@ class TimelineStore:
 
     def _renewal(self, stream: str) -> Any:
         t = self._db.tables.layout
-        # Set reuse_counts_from so that older workers don't mistake each reused sequence number for another restore.
-        values = {"durable_epoch": new_epoch(), "reuse_counts_from": from_now(self._settings.sequence_ttl)}
-        return update(t).where(t.c.name == stream, t.c.durable_epoch.is_not(None)).values(values)
+        return update(t).where(t.c.name == stream, t.c.durable_epoch.is_not(None)).values(durable_epoch=new_epoch())
 
 
 def _saved(kind: type[T], stored: bytes | None, version: bytes | None) -> Saved[T]:
