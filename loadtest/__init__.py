@@ -6,7 +6,6 @@ in parentheses.
 - ``rivals/``: compares the relay with pactix, Debezium, socket.io and Colyseus (``rivals``).
 - ``bench/``: the benchmarks, with one main module each (``bench``).
 - ``game/``: simulates players of the example game, with optional faults, and checks the result (``run``, ``capacity``).
-  ``hub/``: runs the players of ``zzol-relay loadtest`` with different options (``rooms``).
   ``dual_writes/``: compares the relay with dual writes during a Redis outage (``compare``).
   ``chaos/``: injects many faults at once, and checks that every event arrives once and in order (``chaos``).
   ``schedules/``: runs thousands of short fault sequences step by step (``schedules``).

@@ -8,7 +8,6 @@ from loadtest.bench.command import bench
 from loadtest.chaos.command import chaos
 from loadtest.dual_writes.command import compare
 from loadtest.game.command import capacity, run
-from loadtest.hub.command import rooms
 from loadtest.rivals.command import rivals
 from loadtest.schedules.command import schedules
 
@@ -18,7 +17,6 @@ app = typer.Typer(
     add_completion=False, no_args_is_help=True, rich_markup_mode=None, help="Load tests and benchmarks of zzol_relay."
 )
 app.command()(run)
-app.command()(rooms)
 app.command()(compare)
 app.command()(rivals)
 app.command()(capacity)

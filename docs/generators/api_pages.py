@@ -205,10 +205,11 @@ def _field(field: Definition) -> str:
 
 
 def documented_methods(owner: Definition) -> list[Definition]:
-    """Methods without a docstring are for the relay itself."""
+    """Methods without a docstring, or with ``:meta private:`` in it, are for the relay itself."""
     inside = members(owner, _public_names()).values()
     public = [each for each in inside if not each.name.startswith("_") or each.name == "__call__"]
-    return [each for each in public if each.docstring and _is_function(each) and not _is_property(each)]
+    documented = [each for each in public if each.docstring and ":meta private:" not in each.docstring]
+    return [each for each in documented if _is_function(each) and not _is_property(each)]
 
 
 def _methods(owner: Definition, prefix: str, level: int) -> list[str]:

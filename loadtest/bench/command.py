@@ -10,7 +10,6 @@ from rich.console import Console
 
 from loadtest.bench import BENCHMARKS
 from loadtest.bench.benchmark import Options, Report, overview
-from loadtest.bench.old_names import RENAMED_BENCHMARKS, original_name, with_old_keys
 from loadtest.harness.commands import Database, exit_on_errors
 from loadtest.harness.servers import Services
 
@@ -30,12 +29,11 @@ def bench(
         float,
         typer.Option(
             min=0,
-            help="Duration of adapters, arena, dashboard, end_to_end, fanout, game, slow, taps and writers. "
-            "0: default.",
+            help="Duration of adapters, arena, dashboard, end_to_end, fanout, game, taps and writers. 0: default.",
         ),
     ] = 0,
     events: Annotated[
-        int, typer.Option(min=0, help="Event count for cleanup, consume, dashboard, idle and memory. 0: default.")
+        int, typer.Option(min=0, help="Event count for cleanup, consume, dashboard and memory. 0: default.")
     ] = 0,
     baseline: Annotated[str, typer.Option(help="The Git commit that the game benchmark compares against.")] = "",
     delay_ms: Annotated[
@@ -52,7 +50,6 @@ def bench(
         for benchmark in BENCHMARKS.values():
             typer.echo(f"{benchmark.name:10} {benchmark.summary}")
         return
-    requested, name = name, RENAMED_BENCHMARKS.get(name, name)
     if name and name not in BENCHMARKS:
         raise typer.BadParameter(f"{name!r} is none of: {', '.join(BENCHMARKS)}", param_hint="NAME")
     if 0 < events < _MIN_EVENTS:
@@ -68,18 +65,17 @@ def bench(
         report = measure(name)
         if not as_json:
             Console().print(*report.as_tables())
-        _print_json(report, requested)
+        _print_json(report)
         return
     console, reports = Console(stderr=as_json), []
     for number, benchmark in enumerate(BENCHMARKS.values(), 1):
         console.print(f"{number} of {len(BENCHMARKS)}: {benchmark.name}, {benchmark.summary}", highlight=False)
         reports.append(measure(benchmark.name))
         if as_json:
-            _print_json(reports[-1], original_name(benchmark.name))
+            _print_json(reports[-1])
     if not as_json:
         console.print(overview(reports))
 
 
-def _print_json(report: Report, name: str) -> None:
-    values = with_old_keys(report.as_json()) | {"bench": name}
-    typer.echo(orjson.dumps(values).decode())
+def _print_json(report: Report) -> None:
+    typer.echo(orjson.dumps(report.as_json()).decode())

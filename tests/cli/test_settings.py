@@ -61,7 +61,6 @@ def test_what_holds_in_the_deployment_is_added(cli_env, monkeypatch):
         running = f"process {store.read().effective_settings.running[0].process}"
         rows = shown_rows(**cli_env)
         plain = run_cli("settings", "--json", **cli_env).json
-        everything = run_cli("settings", "--json", "--all", **cli_env).json
     assert rows["retention"] == ("86400.0", "default")
     assert {name.removeprefix("deployment."): rows[name] for name in rows if name.startswith("deployment.")} == {
         "retention": ("2592000.0", running),
@@ -76,10 +75,9 @@ def test_what_holds_in_the_deployment_is_added(cli_env, monkeypatch):
         "streams.room.keep": ("172800.0", "stored"),
         "streams.room.per_user": ("hands", "stored"),
     }
-    assert tuple(plain) == Settings.__struct_fields__
     holds = {"value": "block", "source": "stored"}
     assert plain["on_dead_letter"] == {"value": "skip", "source": "default", "deployment": holds}
-    assert everything.keys() == rows.keys() - {"setting"}
+    assert plain.keys() == rows.keys() - {"setting"}
 
 
 @pytest.mark.parametrize("case", ["no database URL", "does not exist", "zzol-relay migrate", "does not answer"])

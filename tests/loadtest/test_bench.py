@@ -95,12 +95,7 @@ def test_benchmark_reports_in_json(name):
         assert at(report, key) >= 0
         # Such as lost events. Other targets mean nothing in a quick run.
         assert target["met"] or target["bound"] > 0, key
-    variants = installed_variants(name)
-    old_variants = {variant.replace("baseline", "floor") for variant in variants if name != "game"}
-    assert set(report["variants"]) == variants | old_variants
-    assert list(report["aims"].values()) == list(report["targets"].values())
-    for old, new in zip(report["aims"], report["targets"], strict=True):
-        assert at(report, old) == at(report, new)
+    assert set(report["variants"]) == installed_variants(name)
     for keys in RATIOS.get(name, ()):
         ratio, figure, baseline = (at(report["variants"], key) for key in keys)
         assert ratio == pytest.approx(figure / baseline, rel=0.01, abs=0.001), keys

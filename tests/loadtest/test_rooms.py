@@ -1,4 +1,4 @@
-"""``zzol-relay loadtest`` and ``python -m loadtest rooms`` drive a deployment, and notice what goes wrong."""
+"""``zzol-relay loadtest`` drives a deployment, and notices what goes wrong."""
 
 import asyncio
 import itertools
@@ -13,9 +13,7 @@ import pytest
 from sqlalchemy import text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
-from typer.testing import CliRunner
 
-from loadtest.cli import app
 from tests.support.cli import Answer, run_cli
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import serving
@@ -53,11 +51,6 @@ async def loadtest(options: str, **env: str) -> Answer:
     return await asyncio.to_thread(run_cli, "loadtest", "--json", *f"{SMALL} {options}".split(), **env)
 
 
-async def rooms(options: str):
-    arguments = f"rooms --rooms 2 --subscribers 3 --seconds 1 --rate 20 --patience 30 --json - {options}"
-    return await asyncio.to_thread(CliRunner().invoke, app, arguments.split(), catch_exceptions=False)
-
-
 def is_load(member) -> bool:
     """The room of the first try comes after the only room."""
     return member.channel.endswith("-0")
@@ -91,16 +84,14 @@ async def test_each_flaw_is_found_and_refusals_are_none(relay, tmp_path):
 
 
 @pytest.mark.release
-async def test_an_announced_loss_passes_but_not_in_the_old_command(relay):
+async def test_an_announced_loss_passes(relay):
     # Who misses more than one tap cannot recover.
     options = {"publish": Forward(), "rules": {"room": Rules(history=1)}, "messages_per_second": 1000}
     async with serving(relay, **options) as served:
         answer = await loadtest(f"--target {served.url} --players 8 --publishers 8 --drops 600", ZZOL_TOKEN_KEY=KEY)
-        done = await rooms(f"--target {served.url} --secret {KEY} --drops 600")
     assert (answer.code, answer.json["lost"]) == (0, 0), answer.err
     assert answer.json["announced"] > 0
     assert "the hub reported the gaps" in answer.err
-    assert (done.exit_code, json.loads(done.stdout)["lost"] > 0) == (1, True)
 
 
 async def test_a_player_that_is_sent_away_has_lost_nothing(relay):
@@ -168,24 +159,6 @@ async def test_recorded_events_do_not_pass_a_game_that_refuses_all_taps(
         arguments = f"loadtest --json --rooms 1 --seconds 1 --drops 0 --patience 30 --target {served.url}".split()
         answer = await asyncio.to_thread(run_cli, *arguments, ZZOL_TOKEN_KEY=KEY, ZZOL_DATABASE_URL=sqlite_url)
     assert (answer.code, said in answer.err) == (code, True), answer.err
-
-
-@pytest.mark.release
-async def test_the_old_command_keeps_its_output(relay):
-    done = await rooms("--drops 600 --publishers 2 --processes 2 --protobuf")
-    assert done.exit_code == 0, done.output
-    result = json.loads(done.stdout)
-    assert " ".join(result) == (
-        "exact clients planned published unacknowledged expected lost duplicated inverted recovered not_recovered"
-        " deliveries_per_s p50_ms p99_ms max_ms client_cpu errors"
-    )
-    assert result["expected"] == 3 * result["published"]
-    assert result["recovered"] > 0
-    assert 0 < result["p50_ms"] <= result["max_ms"]
-    assert "verdict     0 lost, 0 duplicated, 0 out of order" in done.stderr
-    async with serving(relay) as served:
-        done = await rooms(f"--target {served.url}")
-    assert (done.exit_code, "--secret" in done.stderr) == (2, True)
 
 
 async def test_a_first_try_says_what_to_change(make_relay, sqlite_engine, dead_port):

@@ -185,12 +185,12 @@ def test_the_library_shows_the_explanation(api, call, code, text):
 
 
 @pytest.mark.extended
-def test_older_ways_to_pass_the_key(server):
+def test_the_key_is_accepted_in_authorization_but_not_in_the_url(server):
     def status(query="", **headers):
         return requests.post(f"{server.url}/api/info{query}", headers=headers, timeout=30).status_code
 
-    assert [status(Authorization=f"apikey {API_KEY}"), status(f"?api_key={API_KEY}")] == [200, 200]
-    assert [status(Authorization=f"Bearer {API_KEY}"), status("?api_key=x"), status()] == [401] * 3
+    assert status(Authorization=f"apikey {API_KEY}") == 200
+    assert [status(Authorization=f"Bearer {API_KEY}"), status(f"?api_key={API_KEY}"), status()] == [401] * 3
 
 
 @pytest.mark.extended

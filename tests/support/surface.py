@@ -119,15 +119,14 @@ def _members(path: str, cls: type) -> Iterator[str]:
     for name in names:
         found = inspect.getattr_static(cls, name, None)
         line = f"attribute {path}.{name}"
-        if type(found).__name__ == "OldMember":
-            continue  # An adapter, and no name of today. Earlier releases have no such class to import.
         if name.startswith("_"):
             yield from [line] * (name in SPECIAL_METHODS)
         elif name in _fields(cls):
             yield line
         elif inspect.isfunction(found) or isinstance(found, classmethod | staticmethod):
             line = _function(f"{path}.{name}", getattr(cls, name), without_self=inspect.isfunction(found))
-            yield line if inspect.getdoc(getattr(cls, name)) else Undocumented(line)
+            doc = inspect.getdoc(getattr(cls, name))
+            yield line if doc and ":meta private:" not in doc else Undocumented(line)
         else:
             documented = name in listed or f"`{name}`" in described or (isinstance(found, property) and found.__doc__)
             yield line if documented or issubclass(cls, Exception) else Undocumented(line)
@@ -276,12 +275,11 @@ def _choices(parameter: typing.Any) -> Iterable[object]:
 
 def _programs() -> Iterator[str]:
     from loadtest import bench, cli
-    from loadtest.bench.old_names import RENAMED_BENCHMARKS
     from zzol_relay.cli import program
 
     yield from _command("zzol-relay", typer.main.get_command(program.app))
     yield from _command("loadtest", typer.main.get_command(cli.app))
-    yield from (f"command loadtest bench <1>={name}" for name in [*bench.BENCHMARKS, *RENAMED_BENCHMARKS])
+    yield from (f"command loadtest bench <1>={name}" for name in bench.BENCHMARKS)
     for name in ("game_server", "game_server.demo"):
         # The parser exists only inside main(), which is stopped before it does anything.
         stop = mock.patch.object(argparse.ArgumentParser, "parse_args", autospec=True, side_effect=InterruptedError)

@@ -102,7 +102,7 @@ def loadtest(
         str | None, Option(help="HTTP API key. Prefer ZZOL_API_KEY, which process lists don't show.")
     ] = None,
     rooms: Annotated[int, Option(min=1, help="Number of rooms (channels).")] = 20,
-    players: Annotated[int, Option("--players", "--subscribers", min=1, help="Players in each room.")] = 5,
+    players: Annotated[int, Option(min=1, help="Players in each room.")] = 5,
     publishers: Annotated[int | None, Option(min=0, help="Publishing players per room. Default: all.")] = None,
     rate: Annotated[float, Option(min=0.01, help="Taps or play() calls per second, per publishing player.")] = 2.0,
     size: Annotated[int, Option(min=60, help="Approximate size of a tap, in bytes.")] = 130,

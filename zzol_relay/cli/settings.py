@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import os
 from collections.abc import Mapping
-from typing import Annotated, Any
+from typing import Any
 
 import msgspec
 import typer
@@ -23,11 +23,7 @@ _PLAIN = tuple(name for name in SERVER_KEYS if name not in ("streams", "limits",
 """Webhooks and the backend are not shown, because any part of their URLs may be a secret."""
 
 
-def settings(
-    context: typer.Context,
-    json: Json = False,
-    everything: Annotated[bool, typer.Option("--all", help="With --json, add streams, rules and limits.")] = False,
-) -> None:
+def settings(context: typer.Context, json: Json = False) -> None:
     """Show the current settings and their sources. Passwords are masked.
 
     Rows that begin with "serve." show the rules and limits from the --config file. Rows that begin with "deployment."
@@ -48,8 +44,7 @@ def settings(
 
     rows = own | _prefixed("serve", served) | _prefixed("deployment", deployment)
     if json:
-        # Scripts expect every key to be a setting name, so include the other rows only with --all.
-        entries = {name: each._asdict() for name, each in (rows if everything else own).items()}
+        entries = {name: each._asdict() for name, each in rows.items()}
         for name in own.keys() & deployment.keys():
             entries[name]["deployment"] = deployment[name]._asdict()
         print_json(entries)

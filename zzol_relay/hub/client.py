@@ -215,6 +215,8 @@ class Client:
         This provides backpressure. Sending the replies for many channels at once could overflow the client's buffer and
         disconnect it, so each reply waits for the client to read earlier ones. If that takes too long, this method
         raises a temporary ``RefusedError``.
+
+        :meta private:
         """
         await self._scheduler.take(channel, size)
         if self._has_space():
@@ -249,7 +251,10 @@ class Client:
             self._flush_is_due = True
 
     def write_in_turn(self, channel: str, frames: Frames) -> None:
-        """Write on the channel's turn in the scheduler. Any earlier flush includes the frames, to preserve order."""
+        """Write on the channel's turn in the scheduler. Any earlier flush includes the frames, to preserve order.
+
+        :meta private:
+        """
         if get_ident() != self._thread and self._loop.hand_over(self.write_in_turn, channel, frames):
             return
         if self._queued_bytes > self._large_message_bytes:

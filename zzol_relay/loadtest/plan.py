@@ -87,7 +87,6 @@ class LoadPlan:
     thresholds: tuple[Threshold, ...] = ()
     drops: float
     """Disconnects per player per minute."""
-    publishers_drop: bool = True
     taps_are_optional: bool = False
     """True if no option explicitly asked for taps, so a read-only stream can be tested with recorded events alone."""
     transactions: float = 0.0

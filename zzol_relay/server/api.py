@@ -7,7 +7,6 @@ import functools
 import hmac
 import math
 import time
-import urllib.parse
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
@@ -75,7 +74,7 @@ class Api:
 
     def authorize(self, scope: Scope) -> None:
         given = next((value.strip() for name, value in scope["headers"] if name == b"x-api-key"), b"")
-        given = given or _legacy_api_key(scope)
+        given = given or _key_in_authorization(scope)
         if not any(hmac.compare_digest(given, key) for key in self._keys):
             raise HTTPException(401, "the header X-API-Key must have the value of the setting api_key")
 
@@ -150,13 +149,10 @@ class Api:
             _log.warning("the HTTP API refused a call", extra={"method": method, "code": code})
 
 
-def _legacy_api_key(scope: Scope) -> bytes:
-    """The API key from ``Authorization: apikey KEY`` or ``?api_key=KEY``."""
+def _key_in_authorization(scope: Scope) -> bytes:
+    """The API key from ``Authorization: apikey KEY``."""
     scheme, _, key = next((value for name, value in scope["headers"] if name == b"authorization"), b"").partition(b" ")
-    if scheme.lower() == b"apikey":
-        return bytes(key.strip())
-    query: str = scope["query_string"].decode("latin-1")
-    return dict(urllib.parse.parse_qsl(query)).get("api_key", "").encode()
+    return bytes(key.strip()) if scheme.lower() == b"apikey" else b""
 
 
 def _decode(body: bytes | bytearray, request_type: type[T]) -> T:

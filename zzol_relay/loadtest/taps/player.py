@@ -99,7 +99,7 @@ class Player(ChannelClient):
         async with asyncio.TaskGroup() as tasks:
             if taps:
                 tasks.create_task(self._tap_until(end))
-            if self._plan.drops and (self._plan.publishers_drop or not taps):
+            if self._plan.drops:
                 tasks.create_task(self._drop_until(end))
 
     async def tap(self) -> PlayerError | None:

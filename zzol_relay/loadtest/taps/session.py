@@ -17,7 +17,7 @@ from zzol_relay.loadtest.taps.player_group import LoadOver, run_group
 from zzol_relay.loadtest.taps.room_writer import RoomWriter
 
 
-def run(plan: LoadPlan, watcher: Watcher | None = None, *, try_first: bool = True) -> Result:
+def run(plan: LoadPlan, watcher: Watcher | None = None) -> Result:
     """Run the load test, starting a private deployment if the plan has no targets.
 
     The first Ctrl-C stops the load early, and a second aborts the run. Raises ``PlanError``, ``EmbeddedServiceError``
@@ -33,7 +33,7 @@ def run(plan: LoadPlan, watcher: Watcher | None = None, *, try_first: bool = Tru
             deployment = exits.enter_context(private_deployment(plan))
             plan, where = deployment.plan, deployment.description
         writer = exits.enter_context(RoomWriter(plan, plan.settings)) if plan.settings and plan.transactions else None
-        plan, notes = first_try(plan, writer) if try_first else (plan, [])
+        plan, notes = first_try(plan, writer)
         if writer:
             writer.plan = plan
         result = Result(plan, where, notes=notes)

@@ -1,1 +1,0 @@
-"""The ``rooms`` command, which reuses the simulated players from ``zzol_relay.loadtest``."""
