@@ -51,6 +51,10 @@ Arguments, variables and the file take the same spellings, in small or capital l
 
 On this page, durations are in seconds and sizes in bytes. Each number must be above 0, unless its row says otherwise.
 
+Every duration in the Python API takes the same forms, and every moment also takes a `datetime` with a time zone.
+A duration must be finite, except that `math.inf` means "no limit" for a retention, for `max_delay`, and for the wait
+of a single call, such as the `timeout` of `relay.request()`.
+
 Some spellings are easy to misread. The log warns once of each, and says how it was read:
 
 | You write | It is read as | Write instead |
@@ -71,7 +75,7 @@ start, and its error names the rule.
 {settings}
 ## Streams
 
-Give these to `Stream(name=...)`, or write them under `[streams.NAME]`. In the file, a stream also has
+Give these to `Stream("room", ...)`, or write them under `[streams.NAME]`. In the file, a stream also has
 [rules for clients](../clients/rules.md), such as `subscribe` and `publish`.
 
 | Setting | Default | Meaning |

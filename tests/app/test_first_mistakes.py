@@ -32,7 +32,7 @@ async def render(entry: Entry) -> bytes:
 
 @pytest.mark.parametrize("streams", [["room"], Stream(name="room"), "room", None])
 def test_streams_that_are_none(streams, tmp_path):
-    with pytest.raises(ConfigurationError, match=re.escape("[Stream(name='room')]")):
+    with pytest.raises(ConfigurationError, match=re.escape("[Stream('room')]")):
         Relay(sqlite_url(tmp_path), streams)
 
 

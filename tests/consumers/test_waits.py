@@ -529,10 +529,10 @@ def test_a_limit_that_is_no_count_is_refused(limit, make_shop):
 
 @pytest.mark.extended
 def test_the_time_to_wait_is_seconds_up_to_an_hour():
-    given = [timedelta(minutes=2), 0.5, -3, 7200, math.inf]
-    assert [RetryLater(after=each).after for each in given] == [120, 0.5, 0, 3600, 3600]
-    for wrong in ("120", None, math.nan):
-        with pytest.raises(TypeError, match="number of seconds"):
+    given = [timedelta(minutes=2), "2m", 0.5, -3, 7200, math.inf]
+    assert [RetryLater(after=each).after for each in given] == [120, 120, 0.5, 0, 3600, 3600]
+    for wrong in ("soon", None, math.nan):
+        with pytest.raises(ConfigurationError, match="RetryLater: after"):
             RetryLater(after=wrong)
     copy = pickle.loads(pickle.dumps(RetryLater("down", after=5)))
     assert (str(copy), copy.reason, copy.after) == ("down", "down", 5)

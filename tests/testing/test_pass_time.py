@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import until
-from zzol_relay import Stream
+from zzol_relay import ConfigurationError, Stream
 from zzol_relay.testing import pass_time, stream_entries
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
@@ -141,5 +141,5 @@ async def test_a_locked_channel_is_named_as_the_cause(relay, engine, schedule, m
 @pytest.mark.extended
 @pytest.mark.parametrize("seconds", [-1, float("nan"), float("inf")])
 async def test_time_passes_only_forwards(relay, seconds):
-    with pytest.raises(ValueError, match="0 or more"):
+    with pytest.raises(ConfigurationError, match="seconds: "):
         await pass_time(relay, seconds)

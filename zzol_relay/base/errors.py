@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copyreg
-import math
 from datetime import timedelta
 from typing import Any
 
@@ -187,17 +186,18 @@ class RetryLater(RelayError):  # noqa: N818 - a request, not a mistake
     the retry, while other channels continue. Operators see the event in the list of retries, along with your
     ``reason``. If you omit the reason, they see the exception that you raised this one from.
 
-    ``after`` is the delay, in seconds or as a ``timedelta``, and is capped at one hour. The event may be retried sooner
-    if the process restarts.
+    ``after`` is the delay, such as ``30`` (seconds), ``"5m"`` or a ``timedelta``, and is capped at one hour. The event
+    may be retried sooner if the process restarts.
     """
 
-    def __init__(self, reason: str = "", *, after: float | timedelta) -> None:
-        seconds = after.total_seconds() if isinstance(after, timedelta) else after
-        if not isinstance(seconds, int | float) or math.isnan(seconds):
-            raise TypeError(f"RetryLater: after must be a number of seconds or a timedelta, not {after!r}")
+    def __init__(self, reason: str = "", *, after: float | str | timedelta) -> None:
+        # The parser raises this module's errors, so it can't be imported at the top.
+        from zzol_relay.base.config.parsing.times import to_timeout
+
+        seconds = to_timeout("RetryLater: after", after)
         super().__init__(reason or "the handler has asked to wait")
         self.reason = reason
-        self.after = float(min(max(seconds, 0), _MAX_RETRY_DELAY_SECONDS))
+        self.after = min(seconds, _MAX_RETRY_DELAY_SECONDS)
 
     __reduce__ = _reduce_without_constructor
 

@@ -25,6 +25,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from zzol_relay.base.background.callables import is_async_callable, refuse_async
+from zzol_relay.base.config.parsing.times import Duration
 from zzol_relay.base.config.parsing.values import read
 from zzol_relay.base.config.settings import Seconds, Settings, Stream
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
@@ -81,8 +82,8 @@ class Consumer:
     """If set, events are sent to this webhook instead of ``handler``."""
     session_class: SessionClass | None = None
     max_attempts: int | None = None
-    retry_delay: float | str | None = None
-    retry_delay_max: float | str | None = None
+    retry_delay: Duration | None = None
+    retry_delay_max: Duration | None = None
     dead_letter_stream: Stream | None = None
     own_transaction: bool = False
     linger: float = 0.0

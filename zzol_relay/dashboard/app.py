@@ -14,6 +14,7 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import Scope
 
+from zzol_relay.base.config.parsing.times import Duration, to_seconds
 from zzol_relay.base.config.parsing.values import as_strings
 from zzol_relay.base.database.connections.errors import is_outage
 from zzol_relay.base.errors import BrokerError, ConfigurationError, InvalidEventError, PausedError, SchemaError
@@ -54,17 +55,18 @@ def make_dashboard(
     *,
     payloads: bool = True,
     hidden_types: Collection[str] = (),
-    session_lifetime: float = 8 * 3600.0,
+    session_lifetime: Duration = 8 * 3600.0,
     hosts: Collection[str] | None = None,
 ) -> Starlette:
     """Create the dashboard. You can serve it with any ASGI server, under any path.
 
     Pass ``payloads=False`` to hide all event data, or list patterns such as ``payment.*`` in ``hidden_types`` to hide
-    the data of those event types. ``session_lifetime`` is in seconds. ``hosts`` lists the allowed host names; None
+    the data of those event types. ``session_lifetime`` limits a login. ``hosts`` lists the allowed host names; None
     allows any host.
     """
+    lifetime = to_seconds("session_lifetime", session_lifetime)
     sessions = Sessions(
-        access, lifetime=session_lifetime, secret=lambda: site.fetch(operator.parts.secret, "dashboard")
+        access, lifetime=lifetime, secret=lambda: site.fetch(operator.parts.secret, "dashboard")
     )  # fmt: skip
     live = Live(Sampler(operator, hour=True).sample)
     site = Site(operator, sessions, live, payloads=payloads, hidden_types=_hidden_patterns(hidden_types))

@@ -6,6 +6,7 @@ import dataclasses
 from datetime import UTC, datetime
 from typing import Any
 
+from zzol_relay.base.config.parsing.times import to_seconds
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.event import validate_channel
 
@@ -17,14 +18,14 @@ class DeadLetterFilter:
     An empty filter selects everything. A dead letter's age is measured from its final failure, a retry's from its first
     failure, and an undone event's from its discovery. Undone events have no error to filter by.
 
-    Raises ``InvalidEventError`` for an invalid channel, and ``ConfigurationError`` for a negative age.
+    Raises ``InvalidEventError`` for an invalid channel, and ``ConfigurationError`` for an invalid age.
 
     Attributes:
         channel: A single channel (``room:ABCD``) or a whole stream (``room``).
         type: An event type.
         error: A case-insensitive substring of the last error.
-        older_than: The minimum age, in seconds.
-        newer_than: The maximum age, in seconds.
+        older_than (float | str | timedelta | None): The minimum age, such as ``7200`` (seconds) or ``"2h"``.
+        newer_than (float | str | timedelta | None): The maximum age.
         consumer: A consumer name. Applies to ``relay.consumer_dead_letters`` and ``relay.retries``.
         group: The ``id`` of an ``ErrorGroup``.
         failed_before: Like ``older_than``, but given as a UTC time on the database's clock.
@@ -46,9 +47,8 @@ class DeadLetterFilter:
             if not (getattr(self, name) or "").isascii():
                 raise ConfigurationError(f"the {name} filter must contain only ASCII characters")
         for name in ("older_than", "newer_than"):
-            value = getattr(self, name)
-            if value is not None and value < 0:
-                raise ConfigurationError(f"{name} ({value:g} s) is negative")
+            if (age := getattr(self, name)) is not None:
+                object.__setattr__(self, name, to_seconds(name, age))
         if isinstance(self.failed_before, datetime) and self.failed_before.utcoffset():
             # The database drivers ignore the time zone.
             object.__setattr__(self, "failed_before", self.failed_before.astimezone(UTC))

@@ -21,6 +21,7 @@ from zzol_relay.base.background.callables import is_async_callable
 from zzol_relay.base.background.executors import run_to_completion
 from zzol_relay.base.background.loops import LoopHealth, repeat
 from zzol_relay.base.background.tasks import end_tasks, start_task
+from zzol_relay.base.config.parsing.times import Duration
 from zzol_relay.base.config.parsing.values import read
 from zzol_relay.base.database.connections.errors import outage_text
 from zzol_relay.base.errors import ConfigurationError
@@ -55,7 +56,7 @@ def with_hub(
     info: Callable[[Any], Any] | None = None,
     anonymous: bool = False,
     origins: Collection[str] = (),
-    recheck: float = 30.0,
+    recheck: Duration = 30.0,
     using: str | None = None,
     **options: Any,
 ) -> HubApplication:

@@ -11,6 +11,7 @@ from typing import Any, Literal, TypeVar
 from asgiref.sync import iscoroutinefunction
 
 from zzol_relay.base.background.callables import without_partials
+from zzol_relay.base.config.parsing.times import Duration, to_seconds
 from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.errors import ConfigurationError, UnknownStreamError
 from zzol_relay.base.events.inbound_event import InboundEvent
@@ -41,11 +42,11 @@ def consumer(
     start: Literal["begin", "end"] = "begin",
     using: str | None = None,
     max_attempts: int | None = None,
-    retry_delay: float | str | None = None,
-    retry_delay_max: float | str | None = None,
+    retry_delay: Duration | None = None,
+    retry_delay_max: Duration | None = None,
     dead_letter_stream: str | None = None,
     own_transaction: bool = False,
-    linger: float = 0.0,
+    linger: Duration = 0.0,
     timeout: None = None,
 ) -> Callable[[H], H]:
     """Declare a consumer that handles each event in a stream once, inside ``transaction.atomic()``.
@@ -99,7 +100,7 @@ def consumer(
             retry_delay_max=retry_delay_max,
             dead_letter_stream=target,
             own_transaction=own_transaction,
-            linger=linger,
+            linger=to_seconds(f"consumer {name!r}: linger, in seconds", linger),
             timeout=timeout,
         )  # fmt: skip
         return handler

@@ -47,7 +47,7 @@ def record(
     type: str = "",
     data: Any = None,
     *,
-    at: datetime | timedelta | None = None,
+    at: datetime | timedelta | str | None = None,
     using: str | None = None,
 ) -> Event:
     """Record an event in the current ``transaction.atomic()`` block, to be published when the transaction commits.

@@ -95,7 +95,7 @@ class FlaskRelay:
         type: str = "",
         data: Any = None,
         *,
-        at: datetime | timedelta | None = None,
+        at: datetime | timedelta | str | None = None,
     ) -> Event:
         """Record an event, like ``Relay.record``. Call this after flushing the session and before committing.
 

@@ -24,6 +24,7 @@ from zzol_relay.base.background.loop_origin import LoopOrigin
 from zzol_relay.base.background.loops import LoopHealth, repeat
 from zzol_relay.base.background.stopping import shield_from_cancel_scopes
 from zzol_relay.base.background.tasks import end_tasks
+from zzol_relay.base.config.parsing.times import Duration, Moment, to_seconds, to_timeout, to_timestamp
 from zzol_relay.base.database.connections.errors import outage_text
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError, ConfigurationError
 from zzol_relay.base.events.client_info import ClientInfo
@@ -334,7 +335,7 @@ class Hub:
     async def __aexit__(self, *exc_info: object) -> None:
         await self.stop()
 
-    async def drain(self, deadline: float = 10.0, *, batch: int | None = None, pause: float = 0.1) -> int:
+    async def drain(self, deadline: Duration = 10.0, *, batch: int | None = None, pause: Duration = 0.1) -> int:
         """Close all connections in batches, so that clients reconnect and recover on another server.
 
         Existing clients receive close code 3001, and new ones are refused with HTTP 503. Until the hub has stopped,
@@ -349,6 +350,8 @@ class Hub:
         Returns:
             The number of aborted connections.
         """
+        deadline = to_timeout("deadline", deadline)
+        pause = to_seconds("pause", pause)
         self.draining = True
         if self._running:
             self._lifecycle.on_drain()
@@ -359,7 +362,7 @@ class Hub:
             batch = max(100, needed)
         return await close_all(self._clients.values(), deadline=deadline, batch=batch, pause=pause)
 
-    def drain_on(self, *signals: signal.Signals, deadline: float = 10.0) -> DrainSignal:
+    def drain_on(self, *signals: signal.Signals, deadline: Duration = 10.0) -> DrainSignal:
         """Drain the hub when a signal arrives, then call the previous signal handler, such as uvicorn's.
 
         This only works in the main thread. In other threads, for example under a test client, it logs a warning and
@@ -374,6 +377,7 @@ class Hub:
                 ``await hub.drain_on().wait()``.
         """
         require_loop("hub.drain_on()")
+        deadline = to_timeout("deadline", deadline)
         signals = signals or (signal.SIGTERM,)
         drain_signal = DrainSignal(lambda: self.drain(deadline), signals)
         self._signals.append(drain_signal)
@@ -760,7 +764,7 @@ class Hub:
         info: Any = None,
         data: Any = None,
         since: tuple[int, str] | None = None,
-        until: float | None = None,
+        until: Moment | None = None,
     ) -> None:
         """Subscribe a user's current connections, or a single connection, on all servers.
 
@@ -783,7 +787,7 @@ class Hub:
             info: Information about the member to show in presence results.
             data: Initial data to send with the subscription, unless a snapshot replaces it.
             since: Send the events after this offset and epoch, instead of those after this call.
-            until: The Unix time at which the subscription ends.
+            until: When the subscription ends, as a Unix time or a timezone-aware time.
 
         Raises:
             RefusedError: The hub does not serve the channel, a rule denies the user access, the user is blocked in this
@@ -799,7 +803,7 @@ class Hub:
             return now["offset"], now["epoch"]
 
         from_start = bool(since and since[0] == 0 and not since[1])
-        options = Options(info, data, until or 0.0, from_start=from_start)
+        options = Options(info, data, _unix_time(until) or 0.0, from_start=from_start)
         await self._directives.subscribe(channel, user, client, options, position)
 
     async def unsubscribe(self, channel: str, user: User | None = None, client: str | None = None) -> None:
@@ -820,7 +824,7 @@ class Hub:
         """
         await self._directives.unsubscribe(channel, user, client)
 
-    async def block(self, user: User, channel: str | None = None, *, until: float | None = None) -> None:
+    async def block(self, user: User, channel: str | None = None, *, until: Moment | None = None) -> None:
         """Kick a user and ban them from one channel, or from all servers.
 
         ::
@@ -833,14 +837,15 @@ class Hub:
         Args:
             user: The user to block.
             channel: Block the user only in this channel. By default, the user cannot connect to any server.
-            until: The Unix time at which the block ends, by default after a day. ``Hub.unblock`` ends it sooner.
+            until: When the block ends, as a Unix time or a timezone-aware time. The default is after a day.
+                ``Hub.unblock`` ends it sooner.
 
         Raises:
             RefusedError: The hub does not serve the channel, or there are too many blocks.
             ValueError: The user ID is empty, or ``until`` is not in the future.
             BrokerError: Redis is unavailable.
         """
-        await self._directives.block(user, channel, until)
+        await self._directives.block(user, channel, _unix_time(until))
 
     async def unblock(self, user: User, channel: str | None = None) -> None:
         """Lift a block.
@@ -856,22 +861,28 @@ class Hub:
         """
         await self._directives.unblock(user, channel)
 
-    async def refresh(self, user: User | None = None, client: str | None = None, *, until: float | None = None) -> None:
+    async def refresh(
+        self, user: User | None = None, client: str | None = None, *, until: Moment | None = None
+    ) -> None:
         """Change the expiration time of a user's connections, or of a single connection.
 
         Args:
             user: The user whose connections to change.
             client: The ID of a single connection.
-            until: The Unix time at which the connections expire. By default, they never expire.
+            until: When the connections expire, as a Unix time or a timezone-aware time. By default, they never expire.
 
         Raises:
             ValueError: Neither a user nor a client was given, or ``until`` is not in the future.
             BrokerError: Redis is unavailable.
         """
-        await self._directives.refresh(user, client, until or 0.0)
+        await self._directives.refresh(user, client, _unix_time(until) or 0.0)
 
 
 # These are functions rather than methods of Hub to keep them out of the public API.
+
+
+def _unix_time(until: Moment | None) -> float | None:
+    return None if until is None else to_timestamp("until", until)
 
 
 def is_overloaded(hub: Hub) -> bool:

@@ -6,6 +6,7 @@ A *strike* is a command that exceeds the rate limit and can't be explained by a 
 from __future__ import annotations
 
 import dataclasses
+import math
 
 from zzol_relay.base.config.parsing.values import read_limit
 from zzol_relay.base.errors import ConfigurationError
@@ -82,7 +83,7 @@ class Limits:
     """The latency target for load shedding: how long inputs may wait to be processed.
 
     If more inputs arrive than the process can handle within this time, the hub refuses some of them with a temporary
-    error 100, and refuses new connections with HTTP 503.
+    error 100, and refuses new connections with HTTP 503. ``math.inf`` means no limit.
     """
     ping_interval: float = 25.0
     """Time between pings."""
@@ -143,7 +144,7 @@ class Limits:
             value = getattr(self, field.name)
             if value is None and field.name == "messages_burst":
                 continue
-            if not isinstance(value, int | float):
+            if not isinstance(value, int | float) or (value == math.inf and field.type in (float, "float")):
                 value = read_limit(field.name, value, whole=field.type in (int, "int", "int | None"))
                 object.__setattr__(self, field.name, value)
             if value == 0 and field.name == "lag_seconds":

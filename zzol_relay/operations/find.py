@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC
 
+from zzol_relay.base.config.parsing.times import Duration, to_timeout
 from zzol_relay.base.database.audit import AuditStore
 from zzol_relay.base.database.row_status import SETTLED
 from zzol_relay.base.errors import BrokerUnavailableError
@@ -72,12 +73,13 @@ class Events:
         self._publisher = publisher
         self._shards = shards
 
-    def search(self, text: str = "", *, limit: int = 100, after: str = "", seconds: float = math.inf) -> Found:
+    def search(self, text: str = "", *, limit: int = 100, after: str = "", seconds: Duration = math.inf) -> Found:
         """Search recorded events by channel (``room:ABCD``), key (``ABCD``), type, correlation ID or causation ID.
 
         If ``text`` is empty, return the newest events. Only channels and keys are indexed. To match the other fields,
         the search scans the table until it has found ``limit`` events or ``seconds`` have elapsed.
         """
+        seconds = to_timeout("seconds", seconds)
         if limit == 0:
             return Found([])
         # The indexed channel lookup can reach much older rows than the table scan, so each needs its own cursor.
@@ -95,7 +97,9 @@ class Events:
         next_page = f"{below}-{channels_below}" if below or channels_below else ""
         return Found([*newest], next_page)
 
-    def search_direct(self, text: str = "", *, limit: int = 100, after: str = "", seconds: float = math.inf) -> Found:
+    def search_direct(
+        self, text: str = "", *, limit: int = 100, after: str = "", seconds: Duration = math.inf
+    ) -> Found:
         """Search the Redis streams for direct events. The parameters are the same as for ``search``.
 
         Raises ``BrokerUnavailableError`` if Redis is unavailable.
@@ -104,7 +108,7 @@ class Events:
             return Found([])
         is_entry_id = re.fullmatch("[1-9][0-9]{0,17}-[0-9]{1,18}", after)
         before = after if is_entry_id else ""
-        return self._search_streams(text, limit=limit, before=before, seconds=seconds)
+        return self._search_streams(text, limit=limit, before=before, seconds=to_timeout("seconds", seconds))
 
     def find(self, event_id: uuid.UUID) -> OutboxRecord | None:
         """Return the event's row, or None if the outbox does not have it."""
@@ -133,13 +137,14 @@ class Events:
         return self._retries.of_event(event_id)
 
     def history(
-        self, event_id: uuid.UUID, *, audited: int = 10_000, seconds: float = math.inf, entry_id: str = ""
+        self, event_id: uuid.UUID, *, audited: int = 10_000, seconds: Duration = math.inf, entry_id: str = ""
     ) -> EventHistory | None:
         """Return an event's history, or None if it isn't in the outbox, the undone events or a reachable stream.
 
         Only the newest ``audited`` entries in the audit log are searched for operator actions. ``seconds`` is the time
         limit for each unindexed search. If you know a direct event's ``entry_id``, pass it to speed up the lookup.
         """
+        seconds = to_timeout("seconds", seconds)
         undone = self._undone.of_events([event_id], payloads=True)
         record: OutboxRecord | DirectEvent | None = self._finder.by_id(event_id)
         if record is None:

@@ -18,6 +18,7 @@ from zzol_relay.base.background.loop_origin import LoopOrigin
 from zzol_relay.base.background.stopping import shield_from_cancel_scopes
 from zzol_relay.base.background.tasks import TaskSet, end_tasks, start_task
 from zzol_relay.base.background.user_code import CALLBACK_ERRORS
+from zzol_relay.base.config.parsing.times import Duration, to_timeout
 from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.errors import BrokerUnavailableError, ConfigurationError, InvalidEventError, PublishUncertainError
@@ -284,7 +285,7 @@ class Projection(Mapping[str, S]):
             raise LookupError(f"the entry {entry.id} is not in the recent history of the projection {self.name!r}")
         return states.recent.get(entry.id)
 
-    async def load(self, key: str, *, until: Callable[[S], object] | None = None, timeout: float = 5.0) -> S | None:
+    async def load(self, key: str, *, until: Callable[[S], object] | None = None, timeout: Duration = 5.0) -> S | None:
         """Return a channel's state, first loading its shard if necessary.
 
         ::
@@ -305,6 +306,7 @@ class Projection(Mapping[str, S]):
             BrokerUnavailableError: The shard wasn't loaded in time, or the projection hasn't been started.
         """
         refuse_async(until=until)
+        timeout = to_timeout("timeout", timeout)
         self._shard(key).use(key)
 
         def is_ready() -> bool:
@@ -339,7 +341,7 @@ class Projection(Mapping[str, S]):
     # Writing
 
     async def publish(
-        self, channel: str | Event, type: str = "", data: Any = None, *, timeout: float = 5.0
+        self, channel: str | Event, type: str = "", data: Any = None, *, timeout: Duration = 5.0
     ) -> Change[S]:
         """Publish an event like ``Relay.publish``, and wait until this process has applied it.
 
@@ -359,6 +361,7 @@ class Projection(Mapping[str, S]):
                 waiting.
             PublishUncertainError: The event wasn't applied in time, but it may have been published.
         """
+        timeout = to_timeout("timeout", timeout)
         event = complete(event_of(channel, type, data))
         key = event.key
         event_id = str(event.event_id)

@@ -20,11 +20,13 @@ import time
 import uuid
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, NamedTuple
+from datetime import datetime
+from typing import Any, NamedTuple, Self
 
 import msgspec
 
 from zzol_relay.base.background.tasks import end_tasks, start_task
+from zzol_relay.base.config.parsing.times import to_timestamp
 from zzol_relay.base.errors import BrokerUnavailableError, PausedError, PublishUncertainError
 from zzol_relay.base.events.data import EncodedData, decode_data, encode_like_event_data
 from zzol_relay.base.events.entry_ids import entry_order
@@ -40,7 +42,14 @@ _MAX_SLEEP_MS = 60_000
 """Recompute the remaining time from Redis's clock at least this often, because clocks drift."""
 
 
-class Timer(NamedTuple):
+class _TimerFields(NamedTuple):
+    at: int
+    type: str
+    data: Any = None
+    stream: str | None = None
+
+
+class Timer(_TimerFields):
     """An event that a projection publishes at a scheduled time.
 
     ::
@@ -51,17 +60,19 @@ class Timer(NamedTuple):
     Two timers in the same channel count as the same timer if all of their fields are equal.
 
     Args:
-        at: When to publish the event, in Unix milliseconds on Redis's clock.
+        at (int | datetime): When to publish the event, on Redis's clock: Unix milliseconds, or a timezone-aware time.
         type: The event's type.
         data: The event's data.
         stream: The stream to publish to, using the same channel key. By default, the event goes to the state's own
             channel.
     """
 
-    at: int
-    type: str
-    data: Any = None
-    stream: str | None = None
+    __slots__ = ()
+
+    def __new__(cls, at: int | datetime, type: str, data: Any = None, stream: str | None = None) -> Self:
+        if isinstance(at, datetime):
+            at = round(to_timestamp("at", at) * 1000)
+        return tuple.__new__(cls, (at, type, data, stream))
 
 
 class Clock:

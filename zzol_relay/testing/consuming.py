@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack, suppress
 
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
+from zzol_relay.base.config.parsing.times import Duration, to_timeout
 from zzol_relay.base.errors import ConfigurationError, DeadLetterError
 from zzol_relay.base.telemetry import (
     ConsumerDeadLettered,
@@ -26,7 +27,7 @@ _POLL_INTERVAL_SECONDS = 0.005
 _MAX_REPLAYS = 1000
 
 
-async def run_consumers(relay: Relay, *, timeout: float = 10.0) -> None:
+async def run_consumers(relay: Relay, *, timeout: Duration = 10.0) -> None:
     """Publish all committed events, and run the relay's consumers until they have nothing left to handle.
 
     The consumers also handle direct events, replayed dead letters, and any events that handlers record. Handlers may be
@@ -38,7 +39,7 @@ async def run_consumers(relay: Relay, *, timeout: float = 10.0) -> None:
     ``ConfigurationError`` if the relay has no consumers.
     """
     with running_clock():
-        await _run_consumers(relay, timeout)
+        await _run_consumers(relay, to_timeout("timeout", timeout))
 
 
 async def _run_consumers(relay: Relay, timeout: float) -> None:

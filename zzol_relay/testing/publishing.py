@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
+from zzol_relay.base.config.parsing.times import Duration, to_timeout
 from zzol_relay.base.database.row_status import UNPUBLISHED
 from zzol_relay.base.errors import UnknownStreamError
 from zzol_relay.base.events.entry_ids import entry_order
@@ -24,7 +25,7 @@ from zzol_relay.testing.outside_tests import warn_outside_tests
 from zzol_relay.testing.recorded import RecordedEvents, listening
 
 
-def run_relay_once(relay: Relay, *, timeout: float = 5.0) -> list[Entry]:
+def run_relay_once(relay: Relay, *, timeout: Duration = 5.0) -> list[Entry]:
     """Publish all committed events on the calling thread, and return the new stream entries in order.
 
     You don't need to start the relay. Events in a transaction that your fixture will roll back are never committed, so
@@ -33,7 +34,7 @@ def run_relay_once(relay: Relay, *, timeout: float = 5.0) -> list[Entry]:
     """
     with running_clock():
         process_of(relay).reopen()
-        return _publish_all(relay, timeout)
+        return _publish_all(relay, to_timeout("timeout", timeout))
 
 
 def _publish_all(relay: Relay, timeout: float) -> list[Entry]:

@@ -7,7 +7,6 @@ while consumers run, so a self-renewing 10-second timer fires exactly three time
 from __future__ import annotations
 
 import asyncio
-import math
 import time
 from collections.abc import Collection
 from contextlib import nullcontext
@@ -16,6 +15,7 @@ from unittest import mock
 
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
+from zzol_relay.base.config.parsing.times import Duration, to_seconds, to_timeout
 from zzol_relay.testing.clock import running_clock
 from zzol_relay.testing.consuming import run_consumers
 from zzol_relay.testing.publishing import run_relay_once
@@ -24,7 +24,7 @@ from zzol_relay.testing.sql import holding_timers, make_timers_due, move_timers,
 _POLL_INTERVAL_SECONDS = 0.01
 
 
-async def pass_time(relay: Relay, seconds: float, *, timeout: float = 10.0) -> None:
+async def pass_time(relay: Relay, seconds: Duration, *, timeout: Duration = 10.0) -> None:
     """Advance time by ``seconds`` for scheduled events, without actually waiting.
 
     Events that become due are published in due-time order. After each one, the relay's consumers run as in
@@ -33,8 +33,8 @@ async def pass_time(relay: Relay, seconds: float, *, timeout: float = 10.0) -> N
 
     Raises ``AssertionError`` if a handler fails, or if a single step takes longer than ``timeout`` seconds.
     """
-    if not 0 <= seconds < math.inf:
-        raise ValueError(f"seconds must be 0 or more, not {seconds!r}")
+    seconds = to_seconds("seconds", seconds)
+    timeout = to_timeout("timeout", timeout)
     process = process_of(relay)
     process.reopen()
     consumers = process.consumers

@@ -65,7 +65,8 @@ _NAME = "letters, digits, dots, _ and -"
 
 Seconds = Annotated[float, Meta(gt=0, extra={"unit": "s"})]
 SecondsOrZero = Annotated[float, Meta(ge=0, extra={"unit": "s"})]
-TableRetention = Annotated[float, Meta(gt=0, extra={"unit": "s", "needs_unit_below": 86400})]
+TableRetention = Annotated[float, Meta(gt=0, extra={"unit": "s", "needs_unit_below": 86400, "unlimited": True})]
+StreamRetention = Annotated[float, Meta(ge=0, extra={"unit": "s", "needs_unit_below": 60, "unlimited": True})]
 Count = Annotated[int, Meta(gt=0)]
 Bytes = Annotated[int, Meta(gt=0, extra={"unit": "bytes"})]
 Secret = Annotated[str, Meta(extra={"secret": True})]
@@ -87,14 +88,20 @@ TimeOfDay = Annotated[
 ]
 
 
-class Stream(msgspec.Struct, frozen=True, kw_only=True):
+class _Named(msgspec.Struct, frozen=True):
+    """Holds a stream's only positional field, because ``kw_only`` applies to all the fields of a class."""
+
+    name: StreamName
+
+
+class Stream(_Named, frozen=True, kw_only=True):
     """A named log of events. The stream ``room`` holds the events of every ``room:...`` channel.
 
     ::
 
-        Stream(name="room", shards=4, retention="1h")
+        Stream("room", shards=4, retention="1h")
 
-    All arguments are keyword-only.
+    All arguments after ``name`` are keyword-only.
 
     ``durable``, ``keep`` and ``retention`` are stored in the database, and a process that omits them leaves the stored
     values unchanged. To restore the defaults, pass ``durable=False``, ``keep=0`` and ``retention=600``. ``groups``
@@ -118,9 +125,8 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
         ConfigurationError: A value is invalid.
     """
 
-    name: StreamName
     shards: Annotated[int, Meta(ge=1, le=1024)] = 1
-    retention: Annotated[float, Meta(ge=0, extra={"unit": "s", "needs_unit_below": 60})] = DEFAULT_STREAM_RETENTION
+    retention: StreamRetention = DEFAULT_STREAM_RETENTION
     groups: bool = False
     durable: bool | None = None
     keep: Annotated[float, Meta(ge=0, le=36500 * 86400, extra={"unit": "s", "needs_unit_below": 86400})] | None = None
@@ -129,8 +135,8 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
         # The constructor accepts durations in any supported format, but the attributes always hold seconds.
         def __init__(
             self,
-            *,
             name: str,
+            *,
             shards: int = ...,
             retention: float | str | timedelta = ...,
             groups: bool = ...,
@@ -173,9 +179,7 @@ def by_name(streams: Iterable[Stream]) -> dict[str, Stream]:
     given = tuple(streams) if isinstance(streams, Iterable) else (streams,)
     for stream in given:
         if not isinstance(stream, Stream) or isinstance(streams, Stream):
-            raise ConfigurationError(
-                f"streams must be a list such as [Stream(name='room')], not {reprlib.repr(streams)}"
-            )
+            raise ConfigurationError(f"streams must be a list such as [Stream('room')], not {reprlib.repr(streams)}")
         if stream.name in named:
             raise ConfigurationError(f"stream {stream.name!r} is declared twice")
         named[stream.name] = stream
@@ -411,6 +415,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                 and value is not UNSET_DEFAULTS.get(name)
             ):
                 msgspec.structs.force_setattr(self, name, read(name, value, kind))
+            elif value == math.inf:
+                read(name, value, kind)
             elif isinstance(value, int) and name.endswith("retention"):
                 # Call read() only for its missing-unit warning. The constructor doesn't check a number's range.
                 with suppress(ConfigurationError):

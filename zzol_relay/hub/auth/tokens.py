@@ -17,12 +17,14 @@ import time
 import uuid
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
+from datetime import datetime
 from typing import Any, NamedTuple, TypeVar
 
 import jwt
 import msgspec
 
 from zzol_relay.base.config.parsing.key_forms import key_forms
+from zzol_relay.base.config.parsing.times import Duration, to_seconds, to_timestamp
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.pydantic_models import encode_model
 from zzol_relay.base.pyjwt_versions import signing_key, verifying_key
@@ -78,7 +80,7 @@ class Grant:
         user: The user's ID.
         channel: The channel that a subscription token is for. None for a connection token.
         allow: The channels and whole streams that the user may subscribe to. A string is split on spaces and commas.
-        expires: The Unix time at which the grant expires.
+        expires (float | datetime): When the grant expires, as a Unix time or a timezone-aware time.
         info: Information about the user that other clients can see through presence.
         channels: The channels to which the server subscribes the connection.
         subs: Like ``channels``, but maps each channel to the subscription's ``info`` and ``data``.
@@ -96,6 +98,9 @@ class Grant:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "user", _as_text(self.user))
+        expires: object = self.expires
+        if isinstance(expires, datetime):
+            object.__setattr__(self, "expires", to_timestamp("expires", expires))
         # In a bare string, allows() would match substrings: "room:A" contains "room", which opens the whole stream.
         allow: object = self.allow
         if isinstance(allow, str) and allow:
@@ -233,7 +238,7 @@ class Tokens:
         *,
         audience: str | None = None,
         issuer: str | None = None,
-        leeway: float = LEEWAY,
+        leeway: Duration = LEEWAY,
         jwks_url: str | None = None,
         subscriptions: bool = False,
     ) -> None:
@@ -245,8 +250,6 @@ class Tokens:
                 f"the keys at a JWKS URL may also sign tokens for other services: {_SET_THE_AUDIENCE}."
                 " If your provider's tokens have no aud claim, set token_issuer (issuer in Python) instead"
             )
-        if not math.isfinite(leeway):
-            raise ConfigurationError(f"leeway must be a number of seconds, not {leeway!r}")
         if not hasattr(keys, "items"):
             raise AttributeError(
                 f"Tokens needs a dict of named keys, not {type(keys).__name__}: Tokens({{'2026-01': secret}})"
@@ -254,7 +257,7 @@ class Tokens:
         self._keys = {name: _forms(name, key.encode() if isinstance(key, str) else key) for name, key in keys.items()}
         self._audience = audience or None
         self._issuer = issuer or None
-        self._leeway = leeway
+        self._leeway = to_seconds("leeway", leeway)
         self._subscriptions = subscriptions
         self._key_set = KeySet(jwks_url) if jwks_url else None
 
@@ -264,7 +267,7 @@ class Tokens:
         *,
         allow: Collection[str] = (),
         channel: str | None = None,
-        lifetime: float = 3600.0,
+        lifetime: Duration = 3600.0,
         info: Any = None,
         channels: Collection[str] = (),
     ) -> str:
@@ -274,7 +277,7 @@ class Tokens:
             user: The user's ID.
             allow: What the user may subscribe to: channels such as ``room:ABCD``, or whole streams such as ``chat``.
             channel: Issue a subscription token for this channel instead of a connection token.
-            lifetime: Seconds until the token expires.
+            lifetime: How long the token is valid, such as ``7200`` (seconds) or ``"2h"``.
             info: Information about the user that other clients can see through presence.
             channels: The channels to which the server subscribes the connection. This requires ``subscriptions=True``
                 on the server's ``Tokens``.
@@ -293,7 +296,7 @@ class Tokens:
                 raise ConfigurationError(f"{what} must be a list: {what}=[{value!r}]")
         claims = {
             "sub": _as_text(user),
-            "exp": math.ceil(self._now() + lifetime),
+            "exp": math.ceil(self._now() + to_seconds("lifetime", lifetime, negative=True)),
             "allow": list(allow) or None,
             "channel": channel,
             "info": info,

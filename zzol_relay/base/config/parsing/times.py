@@ -26,6 +26,14 @@ def to_seconds(name: str, value: Duration, *, unlimited: bool = False, negative:
     return _checked(name, seconds, unlimited)
 
 
+def to_timeout(name: str, value: Duration) -> float:
+    """Convert the argument ``name``, which limits a single wait, to seconds.
+
+    ``math.inf`` means no limit. A negative value counts as 0, since callers often pass the time left until a deadline.
+    """
+    return max(0.0, to_seconds(name, value, unlimited=True, negative=True))
+
+
 def to_timestamp(name: str, value: Moment, *, unlimited: bool = False) -> float:
     """Convert the argument ``name`` to a Unix time, or raise ``ConfigurationError``.
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import codecs
 import datetime
 import difflib
+import math
 import re
 import reprlib
 from collections.abc import Collection, Iterable
@@ -51,6 +52,7 @@ def read(name: str, value: object, kind: Any, *, warn: bool = True) -> Any:
     """Convert ``value`` to the type ``kind`` and validate it.
 
     The type's ``Meta`` annotation supplies the bounds, and its ``extra`` dict may supply a ``unit`` or an ``example``.
+    A duration must be finite unless ``extra["unlimited"]`` is set.
     If ``warn`` is True, log a warning for ambiguous numbers, and for unitless numbers below
     ``extra["needs_unit_below"]``.
     """
@@ -69,7 +71,8 @@ def read_limit(name: str, value: object, *, whole: bool) -> Any:
         unit = "bytes" if re.search("bytes|_(message|data|buffered|body)$", name) else ""
     else:
         unit = "" if name.endswith("per_second") else "s"
-    return read(name, value, Annotated[int if whole else float, Meta(extra={"unit": unit})])
+    extra = {"unit": unit, "unlimited": name == "max_delay"}
+    return read(name, value, Annotated[int if whole else float, Meta(extra=extra)])
 
 
 def duration(value: object, *, negative: bool = False) -> float:
@@ -194,6 +197,8 @@ def _read(name: str, value: object, kind: Any, *, warn: bool) -> Any:
         number = duration(value) if extra.get("unit") == "s" else _number(value)
     if number is None:
         raise ConfigurationError(f"{_shown(value)} is not a number; write it like 20 or 0.25")
+    if number == math.inf and extra.get("unit") == "s" and not extra.get("unlimited"):
+        raise ConfigurationError("must be finite, not inf")
     try:
         checked = msgspec.convert(number, Annotated[kind, meta])
     except msgspec.ValidationError:
