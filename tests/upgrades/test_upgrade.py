@@ -115,7 +115,7 @@ def _check_reading(old, new, engine):
 
 def _check_refusal(new, engine):
     """The release has left a heartbeat, as a killed process does. This version starts once that has expired."""
-    execute(engine, "UPDATE zzol_relay_instance SET beat_at = UTC_TIMESTAMP() + INTERVAL 1 HOUR")
+    execute(engine, "UPDATE zzol_relay_instance SET beat_at = UTC_TIMESTAMP()")
     assert "older than 1.11: old (" in new("start")
     execute(engine, "UPDATE zzol_relay_instance SET beat_at = UTC_TIMESTAMP() - INTERVAL 1 HOUR")
     assert new("start") == ""

@@ -21,7 +21,6 @@ from websockets.asyncio.server import serve
 
 import zzol_relay
 from zzol_relay import DeadLetterFilter, Event, RejectedError, Relay, Stream, migrate, stream_keys
-from zzol_relay.telemetry import ConsumerFailed, Published
 
 NAME = sys.argv[1]
 STREAMS = [Stream(name="order", groups=True), Stream(name="mail"), Stream(name="room", shards=2)]
@@ -86,7 +85,7 @@ def store():
     facts = []
     patient.observe(facts.append)
     with patient:
-        wait_until(lambda: any(isinstance(fact, ConsumerFailed) for fact in facts))
+        wait_until(lambda: any(type(fact).__name__ == "ConsumerFailed" for fact in facts))
         wait_until(lambda: IS_0_1 or patient.retries.count(DeadLetterFilter(channel="order:failing")))
 
     relay = make_relay(**by_hand)
@@ -96,7 +95,7 @@ def store():
     record(relay, "order:claimed", "claimed")
     if not (child := os.fork()):
         engine.dispose(close=False)
-        relay.observe(lambda fact: os._exit(0) if isinstance(fact, Published) else None)
+        relay.observe(lambda fact: os._exit(0) if type(fact).__name__ == "Published" else None)
         relay.run_once()
         os._exit(1)
     assert os.waitpid(child, 0)[1] == 0
