@@ -26,6 +26,8 @@ __all__ = ["IncludeName", "include_name", "migrate", "migration_sql", "pending_r
 _log = get_logger("zzol_relay.database")
 
 _MISSING = object()
+_TABLE_FAMILIES = ("outbox_", "inbox_", "relay_")
+"""After ``table_prefix``, the name of every table in this or a later release starts with one of these."""
 
 IncludeName = Callable[[str | None, Any, Any], bool]
 """Alembic's ``include_name`` hook. It receives an object's name, type and parents, and returns False to exclude it."""
@@ -76,13 +78,20 @@ def include_name(also: IncludeName | None = None, *, settings: Settings | None =
 
     Pass the hook to ``context.configure(include_name=…)`` in ``env.py``. If you already have a hook, pass it as
     ``also``, and it will be called for all other names.
+
+    The hook also hides the tables that a later release may add: those whose names continue with ``outbox_``, ``inbox_``
+    or ``relay_`` after ``table_prefix``, unless your ``target_metadata`` defines them.
     """
     refuse_async(also=also)
     wanted = _choose_settings(settings, options)
     relay_tables = internal.relay_table_names(wanted)
+    families = tuple(wanted.table_prefix + family for family in _TABLE_FAMILIES)
+
+    def is_relay_table(name: str) -> bool:
+        return name in relay_tables or (name.startswith(families) and name not in internal.application_table_names())
 
     def include(name: str | None, kind: str, parents: Mapping[str, str | None]) -> bool:
-        if kind == "table" and name in relay_tables and parents.get("schema_name") in (None, wanted.schema):
+        if kind == "table" and parents.get("schema_name") in (None, wanted.schema) and is_relay_table(name or ""):
             return False
         return also is None or also(name, kind, parents)
 

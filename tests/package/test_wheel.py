@@ -18,6 +18,7 @@ import pytest
 import requests
 
 from loadtest.harness.program import RunningProgram
+from tests.base.database.schemas import REVISIONS
 from tests.support.cli import run_cli
 from tests.support.processes import ROOT
 from tests.support.requirements import skip_or_fail
@@ -175,7 +176,7 @@ def test_the_image_of_a_clone_has_the_same_package(wheel, tmp_path):
 @pytest.mark.release
 def test_the_wheel_runs_without_the_repository(clean_bin, sqlite_url, redis_server, redis_client):
     answer = run(clean_bin / "zzol-relay", "migrate", ZZOL_DATABASE_URL=sqlite_url)
-    assert (answer.stdout, answer.stderr) == ("applied 0001, 0002, 0003, 0004, 0005\n", "")
+    assert (answer.stdout, answer.stderr) == (f"applied {', '.join(REVISIONS)}\n", "")
     program = (clean_bin / "python", "-c", APPLICATION, sqlite_url, redis_server.url)
     answer = run(*program, ZZOL_COMMIT_WAIT="9", ZZOL_POLLER_DELAY="10")
     assert answer.stdout.startswith(str(clean_bin.parent))

@@ -292,6 +292,7 @@ def test_the_documented_privileges_fit_an_operator(make_user, engine, producer, 
                     " VALUES (:key, '', UTC_TIMESTAMP(), UTC_TIMESTAMP())", key=KEY)  # fmt: skip
     # A hub is alive. Without one, the dashboard does not count channels.
     redis_client.zadd("zzol:{hubs}", {"a-hub": 2**50})
+    redis_client.zadd("zzol:{hubs}:layouts", {"room:1": 2**50})
     with producer.begin(engine) as connection:
         timer = producer.record(connection, "room:A", "t", at=timedelta(hours=1))
     user = make_user("operator")
@@ -323,7 +324,7 @@ def test_the_documented_privileges_fit_an_operator(make_user, engine, producer, 
             assert visitor.get(page).status == 200, page
         assert visitor.get("/websockets").status == 200
     # Only reshard needs it, and test_reshard.py runs that as this user.
-    user.check("INSERT relay_shard ")
+    user.check("INSERT relay_shard ", "SELECT relay_block ")
 
 
 @pytest.mark.extended
@@ -333,6 +334,13 @@ def test_check_and_status(role, make_user):
     env = {"ZZOL_DATABASE_URL": user.url.render_as_string(hide_password=False), "ZZOL_REDIS_URL": user.redis_url}
     assert run_cli("check", "--role", role, **env).code == 0
     assert run_cli("status", **env).code == 0
+
+
+def test_a_relay_without_access_to_a_newer_table_is_ready(engine, producer, make_relay):
+    url = create_user(engine, "app", without="relay_block")
+    with make_relay(create_engine(url, poolclass=NullPool), STREAMS, start=False) as relay:
+        wait_until(lambda: column(engine, "SELECT name FROM zzol_relay_instance") and relay.health().ready)
+    execute(engine, f"DROP USER '{url.username}'@'127.0.0.1'")
 
 
 @pytest.mark.extended

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from sqlalchemy import Connection, Engine, text
+from sqlalchemy import Connection, Engine, MetaData, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
@@ -100,6 +100,19 @@ def relay_table_names(settings: Settings) -> frozenset[str]:
     """Return the names of all tables that the migrations create."""
     tables = Tables(settings.table_prefix, settings.schema).metadata.tables.values()
     return frozenset({*(table.name for table in tables), _version_table(settings)})
+
+
+def application_table_names() -> set[str]:
+    """Return the names of the tables in the ``target_metadata`` of the Alembic command that is running, if any."""
+    from alembic import context
+
+    try:
+        target = context.get_context().opts.get("target_metadata") or ()
+    except Exception:
+        # Alembic has no specific exception for "no command is running".
+        return set()
+    metadatas = [target] if isinstance(target, MetaData) else target
+    return {table.name for metadata in metadatas for table in metadata.tables.values()}
 
 
 def _upgrade(

@@ -335,6 +335,28 @@ class Tables:
             Column("actor", unicode_name(128), nullable=False),
             Column("since", utc_datetime(), nullable=False),
         )
+        # The latest block or unblock of each user, in one channel or everywhere.
+        self.block = self._table(
+            "relay_block",
+            # A hash of the user ID and the channel, because user IDs have no length limit.
+            Column("id", uuid_bytes(), primary_key=True),
+            # Both are UTF-8, so that no character set or collation can alter them. An empty channel means everywhere.
+            Column("user_id", blob(), nullable=False),
+            Column("channel", blob(), nullable=False),
+            # NULL if the block was lifted. A block without an end has the year 9999.
+            Column("ends_at", utc_datetime()),
+            Column("changed_at", utc_datetime(), nullable=False),
+            # Each change resets this to NULL. Hubs number the changes after their commit, and read them in that order.
+            Column("revision", BigInteger),
+            # When the copy in Redis must be written or renewed.
+            Column("copy_due_at", utc_datetime()),
+            # When the last copy of this or an earlier change expires. Until then, the row must outlive its block.
+            Column("kept_until", utc_datetime(), nullable=False),
+            self._index("relay_block", "ends", "ends_at"),
+            self._index("relay_block", "revision", "revision"),
+            self._index("relay_block", "copy_due", "copy_due_at"),
+            self._index("relay_block", "kept", "kept_until"),
+        )
 
     def by_due(self, statement: Select[*Ts]) -> Select[*Ts]:
         """Force an outbox query to use the ``due`` index and return rows in index order.

@@ -250,7 +250,12 @@ class Database:
 
         def read_no_rows(connection: Connection) -> None:
             for table in self.tables.metadata.sorted_tables:
-                connection.execute(select(table).limit(0))
+                try:
+                    connection.execute(select(table).limit(0))
+                except DBAPIError as error:
+                    # A user with an earlier release's grants can't read newer tables. Only their features need them.
+                    if not is_denied(error):
+                        raise
 
         try:
             self.run("schema", read_no_rows)
