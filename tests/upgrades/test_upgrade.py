@@ -16,7 +16,7 @@ from tests.support.releases import COMMITS, PREVIOUS, ROOT, check_out
 from tests.support.streams import check_order, entries, statuses
 from tests.support.waiting import wait_until
 from tests.upgrades.versions import Version
-from zzol_relay import DeadLetterFilter, Stream, sql_api
+from zzol_relay import DeadLetterFilter, Stream, __version__, sql_api
 from zzol_relay.migrations import pending_revisions
 
 STREAMS = [Stream(name="order", groups=True), Stream(name="mail"), Stream(name="room", shards=2)]
@@ -116,6 +116,8 @@ def _check_reading(old, new, engine):
 def _check_refusal(new, engine):
     """The release has left a heartbeat, as a killed process does. This version starts once that has expired."""
     execute(engine, "UPDATE zzol_relay_instance SET beat_at = UTC_TIMESTAMP()")
+    # Releases before 1.0 report the version of the installed package, which is this one.
+    execute(engine, "UPDATE zzol_relay_instance SET version = '0.2.0.dev0' WHERE version = :own", own=__version__)
     assert "older than 1.11: old (" in new("start")
     execute(engine, "UPDATE zzol_relay_instance SET beat_at = UTC_TIMESTAMP() - INTERVAL 1 HOUR")
     assert new("start") == ""
