@@ -30,6 +30,7 @@ from game_server.streams import ROOM, channel_of
 from game_server.web import with_pages
 from zzol_relay import BrokerError, Entry, Relay
 from zzol_relay.hub import Limits, Member, NotRecoverableError, Snapshot, Tokens
+from zzol_relay.hub import Rules as StreamRules
 from zzol_relay.projections import Change
 
 __all__ = ["GameServer"]
@@ -74,6 +75,7 @@ class GameServer:
             tokens=tokens,
             anonymous=True,
             origins=origins,
+            rules={ROOM: StreamRules(subscribe="token")},
             subscribe=self._admit,
             snapshot=self._welcome,
             render=self._render,
@@ -118,8 +120,6 @@ class GameServer:
 
     async def _admit(self, member: Member) -> bool:
         """Authorize a subscription. A valid token isn't enough, because the player may have left or been kicked."""
-        if not member.granted:
-            return False
         messages.check_version(member.data)
 
         def knows_player(room: Room) -> bool:

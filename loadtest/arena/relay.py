@@ -23,7 +23,7 @@ from websockets.asyncio.server import serve
 from docs.examples.arena.game_loop import Game, GameLoop
 from loadtest.arena.game import Move, State, step
 from zzol_relay import Relay, Stream
-from zzol_relay.hub import Client, Hub, Member
+from zzol_relay.hub import Client, Hub, Member, Rules
 
 
 async def _on_websockets(hub: Hub, port: int, stopped: asyncio.Event) -> None:
@@ -65,7 +65,8 @@ async def _main(web_server: str, port: str, redis_url: str, stream: str, ticks_p
     # uvicorn raises the signal again after its shutdown. Without a handler, the relay would not stop cleanly.
     stopped = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopped.set)
-    hub = relay.hub(stream, tokens=None, subscribe=subscribe, send=send, render=loop.render)
+    rules = {stream: Rules(subscribe="anyone")}
+    hub = relay.hub(stream, tokens=None, rules=rules, subscribe=subscribe, send=send, render=loop.render)
     async with relay, loop.running(), hub:
         # Exclude imported modules from garbage collection, because one full pass would distort a short round.
         gc.freeze()

@@ -24,7 +24,7 @@ from loadtest.harness.listener import listening
 from loadtest.harness.proxy import HOST
 from zzol_relay import Relay, Settings, Stream
 from zzol_relay.cli.logs import configure
-from zzol_relay.hub import Forward, Limits, Member, Snapshot
+from zzol_relay.hub import Forward, Limits, Member, Rules, Snapshot
 
 __all__: list[str] = []
 
@@ -57,7 +57,7 @@ async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
 
     projection = project(relay)
     hub = relay.hub(
-        *relay.streams, tokens=TOKENS, anonymous=True, subscribe=lambda member: True,
+        *relay.streams, tokens=TOKENS, anonymous=True, rules=dict.fromkeys(relay.streams, Rules(subscribe="anyone")),
         snapshot=snapshot if "snapshots" in activities else None,
         publish=Forward("tap", allow=_allow), presence=True, limits=_LIMITS, default_stream="room",
     )  # fmt: skip

@@ -166,7 +166,7 @@ def big_room_server(
     async def running() -> AsyncIterator[Server]:
         relay = Relay(database_url, [_STREAM], redis_url=redis_url, worker=False)
         limits = Limits(room_connections=Limits().connections, ping_interval=3600)
-        rules = {"room": Rules(per_user=per_user)}
+        rules = {"room": Rules(subscribe="anyone", per_user=per_user)}
         async with (
             relay.hub("room", tokens=None, subscribe=subscribe, rules=rules, limits=limits) as hub,
             serve(hub.websocket_handler, "127.0.0.1", 0, backlog=2048, **hub.websocket_options) as server,

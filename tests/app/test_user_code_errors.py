@@ -249,7 +249,11 @@ async def unsubscribe(app, callback):
 async def render(app, callback):
     callback.result = b"2"
     peer = await (await app.serve(callback, render=callback.plain)).peer("A")
-    add(app.redis, "A", 1, 2)
+    add(app.redis, "A", 1)
+    assert (await peer.push())["unsubscribe"]["code"] == 2500
+    peer.positions.clear()
+    await peer.subscribe_retrying()
+    add(app.redis, "A", 2)
     await peer.has(2)
 
 

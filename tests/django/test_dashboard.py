@@ -61,10 +61,10 @@ def visit():
 def test_who_may_look_and_who_may_change(visit):
     nobody, user, staff = visit(), visit("bob"), visit("cem", is_staff=True)
     assert nobody.get("/audit?a=1").place == "/accounts/login/?next=/ops/relay/audit%3Fa%3D1"
-    assert [each.get("/state.json").status for each in (nobody, user, staff)] == [302, 403, 200]
+    assert [each.get("/state.json").status for each in (nobody, user, staff)] == [302, 403, 403]
     assert [each.post("/pauses/pause", PAUSE).status for each in (nobody, user, staff)] == [302, 403, 403]
     assert visit("dan", is_superuser=True).get("/").status == 403
-    assert visit("fay", is_staff=True, is_active=False).get("/").status == 302
+    assert visit("fay", is_staff=True, is_superuser=True, is_active=False).get("/").status == 302
     assert get_relay().pauses.list() == []
     assert [visit(name, "/own").post("/pauses/pause", PAUSE).status for name in ("cem", "eve", "bob")] == [
         403,
@@ -88,7 +88,7 @@ def test_a_change_is_noted_with_the_name_of_the_user_and_other_sites_cannot_make
 
 @pytest.mark.extended
 def test_every_link_of_the_overview_works_and_updates_hold_no_thread(visit):
-    staff = visit("cem", "", is_staff=True)
+    staff = visit("cem", "", is_staff=True, is_superuser=True)
     overview = staff.get(reverse("zzol-relay"))
     assert "default-src 'none'" in overview.headers["Content-Security-Policy"]
     links = set(re.findall(r'(?:href|src)="(/[^"#]*)', overview.text))

@@ -12,7 +12,8 @@ from asgiref.sync import async_to_sync, sync_to_async
 from channels.testing import WebsocketCommunicator
 from django.contrib import auth
 from django.contrib.auth.backends import ModelBackend
-from django.contrib.auth.models import User
+from django.contrib.auth.models import Permission, User
+from django.contrib.contenttypes.models import ContentType
 from django.contrib.sessions.models import Session
 from django.core.cache.backends.redis import RedisCache
 from django.core.handlers.asgi import ASGIHandler
@@ -120,6 +121,40 @@ async def test_the_end_of_a_login_closes_its_connections_at_once(site, serve, en
     assert await (await server.open(here)).ask("connect") == {"closed": CloseCode.INVALID_TOKEN}
     assert ("client" in await (await server.open(elsewhere)).ask("connect")) == (end is auth.logout)
     assert await other.ask("unsubscribe", channel="room:A") == {}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("lost", ["field", "permission", "group"])
+async def test_a_user_who_loses_access_must_subscribe_again(site, serve, lost):
+    def grant(user):
+        kind = ContentType.objects.create(app_label="club", model="door")
+        opens, enters = (Permission.objects.create(content_type=kind, codename=name) for name in ("opens", "enters"))
+        user.user_permissions.add(opens)
+        user.groups.create(name="members").permissions.add(enters)
+
+    def subscribe(user, member):
+        return user.username == "bob" or (user.is_staff and user.has_perms(["club.opens", "club.enters"]))
+
+    server = serve(recheck=0.05, subscribe=subscribe, rpc=lambda user, *call: user.last_login.year)
+    login = await orm(logins.log_in, "ann", is_staff=True)
+    await orm(grant, login.user)
+    ann, bob = await server.enter(login), await server.enter(await orm(logins.log_in, "bob"))
+    await orm(lambda: User.objects.update(last_login="2001-06-01T00:00Z"))
+    revoke = {
+        "field": lambda: User.objects.filter(username="ann").update(is_staff=False),
+        "permission": lambda: login.user.user_permissions.clear(),
+        "group": lambda: login.user.groups.clear(),
+    }
+    await orm(revoke[lost])
+    assert (await ann.push())["unsubscribe"]["code"] == 2500
+    assert (await ann.subscribe())["code"] == 103
+    assert (await bob.ask("rpc"), bob.pushes) == ({"data": 2001}, [])
+
+
+@pytest.mark.extended
+async def test_the_callback_alone_decides_about_names_that_need_a_token_elsewhere(site, serve):
+    ann = await serve(subscribe=lambda user, member: member.key != "$no").enter(await orm(logins.log_in, "ann"))
+    assert [(await ann.subscribe(key)).get("code") for key in ("$yes", "a#1,2", "$no")] == [None, None, 103]
 
 
 @pytest.mark.extended

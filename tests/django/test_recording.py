@@ -299,7 +299,29 @@ def test_the_position_of_a_durable_channel(project):
     get_relay().run_once()
     with transaction.atomic():
         record("room:A", "t")
+    with transaction.atomic():
         assert (position("room:A").offset, position("room:B").offset) == (1, 0)
+
+
+def test_the_state_after_a_position_has_no_later_change(project, engine):
+    project(worker=False, streams={"room": {"durable": True}})
+    get_relay().run_once()
+    Order.objects.create(name="counter")
+    for level in ("read committed", "repeatable read"):
+        with connection.cursor() as cursor:
+            cursor.execute(f"SET SESSION TRANSACTION ISOLATION LEVEL {level}")
+        before = Order.objects.get().total
+        with transaction.atomic():
+            position("room:A")
+            execute(engine, "UPDATE shop_order SET total = total + 1")
+            assert Order.objects.get().total == before
+        with transaction.atomic():
+            assert Order.objects.get().total == before + 1
+            if level == "repeatable read":
+                assert position("room:A").offset == 0
+            else:
+                with pytest.raises(RecordingError, match="non_atomic_requests"):
+                    position("room:A")
 
 
 @pytest.mark.extended

@@ -2,12 +2,9 @@
 
 # ruff: noqa: F811
 
-import re
-
 import pytest
 from django.contrib.auth.models import User
 from django.contrib.sessions.models import Session
-from django.core import checks
 from django.db import connections, router, transaction
 from django.db.models import F
 
@@ -18,14 +15,10 @@ from tests.django.project import logins
 from tests.django.project.shop.models import Order
 from tests.support.consumers import add_numbers, group_is_done
 from tests.support.outbox import column, execute
-from tests.support.pages import Page
 from tests.support.replicas import database_url, replicated  # noqa: F401 - fixtures
 from tests.support.waiting import wait_until
 from zzol_relay.django import position, record
-from zzol_relay.django.checks import including_server_checks
 from zzol_relay.django.sessions import user_of
-
-ID = "zzol_relay.replica"
 
 
 class Splitting:
@@ -67,11 +60,6 @@ class OnlyRead:
         return app_label == "zzol_relay"
 
 
-class NeedsRequest:
-    def db_for_read(self, model, **hints):
-        raise LookupError("there is no tenant")
-
-
 @pytest.fixture(scope="module")
 def old_login(replicated):
     """The replica has this login, and a counter at 0."""
@@ -96,25 +84,6 @@ def route(old_login, replicated, configure, engine, sqlite_url):
         configure(databases, outbox, DATABASE_ROUTERS=[chosen], **settings)
 
     return apply
-
-
-def messages():
-    with including_server_checks(required=True):
-        return [each for each in checks.run_checks(tags=["zzol_relay"]) if each.id == ID]
-
-
-def warnings(caplog):
-    return [each for each in caplog.records if "db_for_read" in each.getMessage()]
-
-
-def cured(route):
-    """``Splitting``, with the line that ``manage.py check`` prints."""
-    route(Splitting())
-    (message,) = messages()
-    imports, line = re.findall(r"'((?:from|if) .*?)'", message.hint)
-    names = {}
-    exec(f"{imports}\ndef db_for_read(self, model, **hints):\n    {line}\n    return 'replica'", names)
-    return type("Cured", (Splitting,), {"db_for_read": names["db_for_read"]})()
 
 
 def count(event=None):
@@ -143,59 +112,58 @@ def test_a_login_that_has_ended_is_not_found_on_the_replica(route, old_login, st
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("is_cured", [False, True])
-def test_a_handler_that_reads_and_saves(route, engine, redis_client, caplog, is_cured):
-    route(cured(route) if is_cured else Splitting())
+def test_a_handler_reads_what_it_has_saved(route, engine, redis_client):
+    route(Splitting())
     add_numbers(redis_client, "A", [1, 2, 3])
     start(count)
     wait_until(lambda: group_is_done(redis_client))
-    assert column(engine, "SELECT total FROM shop_order") == [3 if is_cured else 1]
-    assert len(warnings(caplog)) == len(messages()) == (0 if is_cured else 1)
+    assert column(engine, "SELECT total FROM shop_order") == [3]
     assert router.db_for_read(Order) == "replica"
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("is_cured", [False, True])
-async def test_a_snapshot_warns_if_it_reads_from_a_replica(route, serve, caplog, is_cured):
-    def change():
-        manual = {}
-        exec(Page("reference/django-reference.md").programs["routers.py"], manual)
-        route(manual["ReplicaRouter"]() if is_cured else Splitting())
-        with transaction.atomic():
-            Order.objects.update(total=F("total") + 1)
-            record("room:A", "counted")
+def change():
+    with transaction.atomic():
+        Order.objects.update(total=F("total") + 1)
+        record("room:A", "counted")
 
+
+def is_counted(user, member):
+    return Order.objects.filter(total=1).exists()
+
+
+async def is_counted_async(user, member):
+    return await Order.objects.filter(total=1).aexists()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("subscribe", [is_counted, is_counted_async])
+async def test_a_join_is_authorized_and_gets_its_snapshot_from_the_primary(route, serve, subscribe):
+    await orm(route, Splitting())
     await orm(change)
-    peer = await serve(anonymous=True, snapshot=lambda user, member: Order.objects.get().total).enter(None)
-    assert (peer.snapshot, len(warnings(caplog))) == ((1, 0) if is_cured else (0, 1))
+    server = serve(anonymous=True, subscribe=subscribe, snapshot=lambda user, member: Order.objects.get().total)
+    assert (await server.enter(None)).snapshot == 1
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("silenced", [[], [ID]])
-def test_a_position_warns_once_unless_the_check_is_silenced(route, caplog, silenced):
-    route(Splitting(), SILENCED_SYSTEM_CHECKS=silenced)
-    for _ in range(2):
-        with transaction.atomic():
-            position("chat:A")
-    assert len(warnings(caplog)) == (0 if silenced else 1)
-
-
-@pytest.mark.extended
-def test_the_check_names_the_models_and_does_not_stop_a_deploy(route):
+def test_reads_go_to_the_primary_from_a_position_until_its_transaction_ends(route):
     route(Splitting())
-    (message,) = messages()
-    assert not message.is_serious(checks.WARNING)
-    assert "shop.Order" in message.msg
-    assert "'replica'" in message.msg
+    change()
+    for is_rolled_back in (False, True):
+        with transaction.atomic():
+            assert Order.objects.get().total == 0
+            position("chat:A")
+            assert Order.objects.get().total == 1
+            transaction.set_rollback(is_rolled_back)
+    assert Order.objects.get().total == 0
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("chosen", [Elsewhere, OnlyRead, NeedsRequest])
-def test_other_routers_cause_no_message(route, caplog, chosen):
+@pytest.mark.parametrize("chosen", [Elsewhere, OnlyRead])
+def test_a_position_leaves_the_models_of_other_databases_there(route, chosen):
     route(chosen())
     with transaction.atomic():
         position("chat:A")
-    assert messages() == warnings(caplog) == []
+        assert router.db_for_read(Order) == "other"
 
 
 @pytest.mark.extended

@@ -1,11 +1,8 @@
 """Where we copy a rule of Django, Django's own code is the judge."""
 
 import io
-import itertools
-from types import SimpleNamespace
 
 import pytest
-from django.contrib.admin import AdminSite
 from django.core.handlers.asgi import ASGIRequest
 from django.db import connection
 from django.middleware.csrf import CsrfViewMiddleware
@@ -13,7 +10,6 @@ from django.test import override_settings
 from django.test.utils import _TestState
 
 from loadtest.harness.django_setup import database_entry
-from zzol_relay.django.dashboard import _role_of_staff
 from zzol_relay.django.databases import is_real_database_in_tests
 from zzol_relay.django.handshakes import read_handshake
 
@@ -46,12 +42,6 @@ def test_trusted_origins(trusted):
 
     with override_settings(ALLOWED_HOSTS=["shop.example"], CSRF_TRUSTED_ORIGINS=[trusted]):
         assert list(filter(we_trust, PAGES)) == list(filter(django_trusts, PAGES))
-
-
-def test_staff_may_see_the_dashboard_as_they_may_see_the_admin():
-    for is_staff, is_superuser in itertools.product([True, False], repeat=2):
-        user = SimpleNamespace(is_active=True, is_staff=is_staff, is_superuser=is_superuser)
-        assert (_role_of_staff(user) is not None) == AdminSite().has_permission(SimpleNamespace(user=user))
 
 
 @pytest.mark.parametrize(

@@ -13,12 +13,12 @@ import pydantic
 import pytest
 
 from tests.support.dashboard import Visitor, served
-from tests.support.hub import serving
+from tests.support.hub import TOKENS, serving
 from tests.support.waiting import MAX_WAIT, until
 from zzol_relay import Stream
 from zzol_relay.base.background.threads import call_on_thread
 from zzol_relay.dashboard import Viewer
-from zzol_relay.hub import Forward, Grant, Snapshot
+from zzol_relay.hub import Forward, Grant, RefusedError, Snapshot
 
 
 class Name(str):
@@ -175,8 +175,10 @@ class Game:
     async def try_render(self):
         await self.relay.publish("room:A", "said", "first")
         await self.relay.publish("room:A", "said", "second")
-        await until(lambda: "second" in self.player.data and "second" in self.heard)
+        await until(lambda: ("second" in self.player.data or self.player.pushes) and "second" in self.heard)
         assert "first" in self.heard
+        if [push["unsubscribe"]["code"] for push in self.player.pushes] == [2500]:
+            return "told to reload"
         return "ok" if self.player.data == ["first", "second"] else "event hidden"
 
     async def try_on_loss(self):
@@ -285,7 +287,7 @@ AFTER_AN_EXCEPTION = {
     "validator": 107,
     "send": "ok",
     "unsubscribe": "ok",
-    "render": "event hidden",
+    "render": "told to reload",
     "presence_listener": "ok",
     "listener": "ok",
     "on_loss": "ok",
@@ -304,7 +306,7 @@ AFTER_A_CANCELED_FUTURE = AFTER_AN_EXCEPTION | {"identify": "closed", "validator
 # Whether the callback is canceled when its client leaves, and how often unsubscribe is called for that client.
 AFTER_LEAVING = {
     "identify": (True, 0),
-    "subscribe": (True, 1),
+    "subscribe": (False, 2),
     "snapshot": (True, 2),
     "publish": (False, 1),
     "rpc": (False, 1),
@@ -397,6 +399,50 @@ async def test_changing_the_result_of_history_does_not_affect_other_readers(serv
     (await server.hub.history("room:A", limit=1))["publications"][0]["tags"].clear()
     history = await peer.ask("history", channel="room:A", limit=1)
     assert history["publications"][0]["tags"].get("type") == "said"
+
+
+@pytest.mark.parametrize("ending", ["client leaves", "other channel fails"])
+async def test_a_seat_taken_during_a_connect_is_given_back(serve, ending):
+    seats, asked, resume = [], asyncio.Event(), asyncio.Event()
+
+    async def subscribe(member):
+        if member.key == "busy":
+            await asked.wait()
+            asyncio.get_running_loop().call_later(0.01, resume.set)
+            raise RefusedError("later", 400, temporary=True)
+        seats.append(member)
+        asked.set()
+        return await resume.wait()
+
+    server = await serve(subscribe=subscribe, unsubscribe=seats.remove)
+    peer = await server.open()
+    channels = ["room:A"] if ending == "client leaves" else ["room:A", "room:busy"]
+    connecting = asyncio.create_task(peer.ask("connect", token=TOKENS.issue("ann", channels=channels)))
+    await asked.wait()
+    if ending == "client leaves":
+        await peer.cut()
+        await until(lambda: all(client.closed for client in server.hub.clients))
+        await asyncio.sleep(0.01)
+        resume.set()
+    await connecting
+    await until(lambda: not seats)
+    assert not server.hub.members("room:A")
+
+
+async def test_history_on_another_loop_waits_for_a_busy_hub(serve, monkeypatch):
+    server = await serve()
+    await server.peer("A")
+    loops, visit = [], server.hub._rooms.visit
+
+    def watched_visit(*arguments):
+        loops.append(asyncio.get_running_loop())
+        return visit(*arguments)
+
+    monkeypatch.setattr(server.hub._rooms, "visit", watched_visit)
+    reading = call_on_thread(lambda: asyncio.run(server.hub.history("room:A")), name="application")
+    time.sleep(0.4)
+    assert "epoch" in await asyncio.wrap_future(reading)
+    assert loops == [asyncio.get_running_loop()]
 
 
 async def test_history_on_another_loop_leaves_the_shard_readable(serve):

@@ -6,6 +6,7 @@ import time
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
@@ -14,7 +15,7 @@ from sqlalchemy.orm import Session
 from tests.support.hub import TOKENS, add
 from tests.support.timeouts import SHORT
 from tests.support.waiting import until
-from zzol_relay import BrokerUnavailableError, Event, InvalidEventError, PublishUncertainError
+from zzol_relay import BrokerUnavailableError, Event, InvalidEventError, PublishUncertainError, Stream
 from zzol_relay.cli.logs import TextFormatter
 from zzol_relay.hub import CloseCode, RefusedError, keepalive
 from zzol_relay.hub.wire.protobuf import PROTOBUF
@@ -214,27 +215,41 @@ async def test_calls_above_the_rate_are_refused_and_a_flood_ends_the_connection(
     assert await peer.closed() == CloseCode.FLOOD
 
 
-async def test_entries_that_cannot_be_rendered_are_left_out_and_reported_once(serve, redis_client, caplog):
+async def test_entries_that_are_not_json_are_left_out_and_reported_once(serve, redis_client, caplog):
     def render(entry):
-        assert entry.data != b"13"
         return None if entry.type == "private" else entry.data
 
     server = await serve(render=render, replay_bytes=1)
     peer = await server.peer("A")
     away = await server.peer(like=peer)
     add(redis_client, "A", 0, type="private")
-    add(redis_client, "A", 1, b'"secret \xff"', b"secret", b"", 13, 2)
+    add(redis_client, "A", 1, b'"secret \xff"', b"secret", b"", 2)
     await peer.has(1, 2)
     await away.subscribe()
     await away.has(1, 2)
-    assert len(server.relay.facts.of(HubRenderFailed)) == 4
+    assert len(server.relay.facts.of(HubRenderFailed)) == 3
     assert "secret" not in caplog.text
+
+
+@pytest.mark.parametrize("durable", [False, True])
+async def test_clients_reload_if_render_fails(serve, sqlite_engine, make_relay, durable):
+    def render(entry):
+        return msgspec.json.encode(msgspec.json.decode(entry.data, type=int))
+
+    async with make_relay(sqlite_engine, [Stream(name="room", durable=durable)], start=False) as relay:
+        server = await serve(relay=relay, render=render)
+        peer = await server.peer("A")
+        away = await server.peer(like=peer)
+        with relay.begin(sqlite_engine) as connection:
+            relay.record_all(connection, [Event("room:A", "t", each) for each in (1, "two", 3)])
+        assert (await peer.push())["unsubscribe"]["code"] == 2500
+        assert not (await away.subscribe())["recovered"]
 
 
 async def test_our_commands_print_an_error_of_render_without_the_data(serve, redis_client, caplog):
     peer = await (await serve(render=lambda entry: b"%d" % int(entry.json()))).peer("A")
     add(redis_client, "A", b'"secret"', 1)
-    await peer.has(1)
+    await peer.push()
     (failure,) = [record for record in caplog.records if record.exc_info]
     assert TextFormatter().format(failure).endswith("with base 10: '<data>'")
 

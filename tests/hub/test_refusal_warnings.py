@@ -1,4 +1,4 @@
-"""The hub logs what it refuses or drops, because neither a page nor the caller of ``send`` can see the reason."""
+"""The hub logs what it refuses, because a page can't see the reason."""
 
 import pytest
 from websockets.asyncio.client import connect
@@ -6,6 +6,7 @@ from websockets.asyncio.server import serve as serve_websockets
 from websockets.exceptions import InvalidStatus
 
 from tests.support.hub import TOKENS
+from zzol_relay.hub import RefusedError
 
 
 def logged(caplog, phrase):
@@ -65,10 +66,8 @@ async def test_an_http_refusal_names_the_origin(serve, caplog):
 
 
 @pytest.mark.parametrize("channel", ["rooms:A", "room", "room:", "A"])
-async def test_a_send_to_an_unknown_channel_warns_once(unstarted, caplog, channel):
+async def test_a_send_to_an_unknown_channel_is_refused(unstarted, caplog, channel):
     unstarted.send("room:empty", "secret")
-    for _ in range(3):
+    with pytest.raises(RefusedError, match="unknown channel"):
         unstarted.send(channel, "secret")
-    (record,) = logged(caplog, "hub.send()")
-    assert record.channel == channel
     assert "secret" not in caplog.text

@@ -49,21 +49,56 @@ async def test_rules_and_callbacks_must_both_agree(serve):
     assert ([answer.get("code") for answer in answers], got) == ([103, 103, None], [2])
 
 
-@pytest.mark.parametrize("who", ["anyone", "user", None])
+@pytest.mark.parametrize("who", ["token", "user"])
+async def test_a_callback_only_narrows_the_rule(serve, who):
+    server = await serve(rules={"room": Rules(subscribe=who)}, subscribe=lambda member: member.key != "full")
+    eve = await server.open()
+    await eve.ask("connect", token=TOKENS.issue("eve", allow=["room:B", "room:full"]))
+    codes = [(await eve.subscribe(room)).get("code") for room in ("A", "B", "full")]
+    assert codes == [103 if who == "token" else None, None, 103]
+
+
+@pytest.mark.parametrize(
+    ("rules", "advice"),
+    [
+        (Rules(), "'room' needs one.*token.*user.*anyone"),
+        (Rules(personal=True), "'room' needs one"),
+        (Rules(subscribe="user", without_subscription=["history"]), "remove without_subscription"),
+    ],
+)
+async def test_a_callback_needs_a_rule_and_cannot_be_bypassed(sqlite_engine, make_relay, rules, advice):
+    relay = make_relay(sqlite_engine, start=False)
+    with pytest.raises(ConfigurationError, match=advice):
+        relay.hub("room", tokens=TOKENS, rules={"room": rules}, subscribe=lambda member: True)
+
+
+@pytest.mark.parametrize("who", ["anyone", "user"])
+async def test_names_that_centrifugo_restricts_need_a_token_that_allows_them(serve, who):
+    server = await serve(rules={"room": Rules(subscribe=who, without_subscription=["history"])})
+    eve, boss = await server.open(), await server.peer(user="boss")
+    await eve.ask("connect", token=TOKENS.issue("eve"))
+    for command in ("history", "subscribe"):
+        for channel in ("room:$staff", "room:dialog#1,2", "room:#1"):
+            assert (await eve.ask(command, channel=channel))["code"] == 103
+            assert "code" not in await boss.ask(command, channel=channel)
+        assert "code" not in await eve.ask(command, channel="room:US$")
+
+
+@pytest.mark.parametrize("who", ["anyone", "user"])
 async def test_a_key_with_the_private_prefix_needs_a_token_that_allows_it(serve, who):
-    rules = {"room": Rules(subscribe=who, private_prefix="$", without_subscription=["history"])}
-    server = await serve(rules=rules, default_stream="room", subscribe=lambda member: True)
+    rules = {"room": Rules(subscribe=who, private_prefix="_", without_subscription=["history"])}
+    server = await serve(rules=rules, default_stream="room")
     ann, bob = await server.open(), await server.open()
     await ann.ask("connect", token=TOKENS.issue("ann"))
-    await bob.ask("connect", token=TOKENS.issue("bob", allow=["room:$A"]))
+    await bob.ask("connect", token=TOKENS.issue("bob", allow=["room:_A"]))
     for command in ("history", "subscribe"):
-        asked = [(ann, "$A"), (ann, "room:$A"), (bob, "$B"), (bob, "$A")]
+        asked = [(ann, "_A"), (ann, "room:_A"), (bob, "_B"), (bob, "_A")]
         answers = [await peer.ask(command, channel=channel) for peer, channel in asked]
         assert [answer.get("code") for answer in answers] == [103, 103, 103, None]
-    assert "code" not in await ann.ask("subscribe", channel="A$")
-    assert "code" not in await ann.ask("subscribe", channel="$A", token=TOKENS.issue("ann", channel="$A"))
-    await server.hub.subscribe("$B", "ann")
-    await until(lambda: server.hub.members("$B"))
+    assert "code" not in await ann.ask("subscribe", channel="A_")
+    assert "code" not in await ann.ask("subscribe", channel="_A", token=TOKENS.issue("ann", channel="_A"))
+    await server.hub.subscribe("_B", "ann")
+    await until(lambda: server.hub.members("_B"))
 
 
 async def test_beyond_the_history_size_a_client_does_not_recover(serve, redis_client):

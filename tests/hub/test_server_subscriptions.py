@@ -353,3 +353,17 @@ async def test_the_expiry_of_a_subscribe_has_no_grace_period(backend):
     await until(lambda: not served.hub.members("room:A"))
     assert time.time() > ends
     assert (await ann.push())["unsubscribe"]["code"] == 2501
+
+
+@pytest.mark.parametrize("claims", [{"channels": ["room:A"]}, {"subs": {"room:A": {}}}], ids=["channels", "subs"])
+async def test_a_refresh_ends_the_channels_that_the_new_token_omits(backend, claims):
+    served = await backend.serve(rules={"user": Rules(personal=True)})
+    ann = await served.open()
+    await ann.ask("connect", token=signed(**claims))
+    await served.hub.subscribe("room:B", "ann")
+    for still_allowed in (claims, {"allow": ["room"]}):
+        await ann.ask("refresh", token=signed(**still_allowed))
+        assert set(served.hub.clients[0].members) == {"user:#ann", "room:A", "room:B"}
+    await ann.ask("refresh", token=signed())
+    assert not served.hub.members("room:A")
+    assert await ann.closed() == 3010

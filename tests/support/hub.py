@@ -6,6 +6,7 @@ import json
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from typing import Any
 
 import uvicorn
@@ -17,7 +18,7 @@ from websockets.exceptions import ConnectionClosed
 from tests.support import timeouts
 from tests.support.waiting import until
 from zzol_relay.base.redis.keys import shard_of, stream_key
-from zzol_relay.hub import Hub, Limits, Tokens
+from zzol_relay.hub import Hub, Limits, Rules, Tokens
 from zzol_relay.server.listener import Listener
 from zzol_relay.telemetry import HubClosed, HubRefused, HubSubscribed
 
@@ -181,7 +182,13 @@ class Served:
 
 @asynccontextmanager
 async def serving(relay: Any, adapter: str = "websockets", **options: Any) -> AsyncIterator[Served]:
-    """Serve all streams of a relay. ``options`` are limits, or arguments of ``relay.hub()``."""
+    """Serve all streams of a relay. ``options`` are limits, or arguments of ``relay.hub()``.
+
+    A ``subscribe`` callback decides alone in the streams that have no rule for it.
+    """
+    if options.get("subscribe"):
+        rules = dict.fromkeys(relay.streams, Rules()) | options.get("rules", {})
+        options["rules"] = {name: replace(each, subscribe=each.subscribe or "anyone") for name, each in rules.items()}
     given = {name: options.pop(name) for name in Limits.__dataclass_fields__ if name in options}
     limits = Limits(**timeouts.LIMITS | given)
     hub = relay.hub(*relay.streams, limits=limits, **{"tokens": TOKENS, **options})

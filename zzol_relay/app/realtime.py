@@ -266,6 +266,8 @@ class RealTime(Part):
         feeds = [self._feed(stream) for stream in dict.fromkeys(authenticator.streams)]
         durable = [feed.stream for feed in feeds if self._streams[feed.stream].durable]
         options["rules"].check_record_joins(self._streams)
+        for stream, rules in options["rules"].by_stream.items():
+            callbacks.check_rules(stream, rules)
         private = {stream: each.per_user for stream, each in options["rules"].by_stream.items() if each.per_user}
         warnings = {stream: self._check_per_user(stream, field, callbacks) for stream, field in private.items()}
         callbacks = dataclasses.replace(callbacks, inputs=self._input_readers(inputs, callbacks, options["rules"]))

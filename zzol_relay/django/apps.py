@@ -16,7 +16,6 @@ from zzol_relay.django.config import SETTING, configs, store_database_names
 from zzol_relay.django.live_server import is_starting_live_server
 from zzol_relay.django.logins import watch_logins
 from zzol_relay.django.relays import reset_relays, running_relay
-from zzol_relay.django.replicas import forget_routers
 from zzol_relay.django.tables import create_tables
 
 
@@ -53,8 +52,6 @@ def _start_relays(**signal: Any) -> None:
 def _follow_setting(setting: str, **signal: Any) -> None:
     if setting == SETTING:
         reset_relays()
-    elif setting == "DATABASE_ROUTERS":
-        forget_routers()
 
 
 def _close_sqlite_for_live_server() -> None:

@@ -33,6 +33,7 @@ from zzol_relay.django.handshakes import Message, Receive, Send, Socket, read_ha
 from zzol_relay.django.hub_users import Login, Users, with_consistent_sequence, with_user
 from zzol_relay.django.relays import get_relay, reset_relays, running_relay
 from zzol_relay.hub import Forward, Hub
+from zzol_relay.hub.callbacks import DecidesAlone
 from zzol_relay.hub.http.paths import PATHS
 from zzol_relay.hub.wire.asgi import refuse
 from zzol_relay.hub.wire.origins import checked_origins
@@ -78,7 +79,7 @@ def with_hub(
     the ORM.
 
     - ``subscribe(user, member)`` returns whether the user may subscribe to ``member.channel``. If you omit it, only
-      ``rules`` can grant access.
+      ``rules`` can grant access. It runs again after the user's fields or permissions have changed.
     - ``snapshot(user, member)`` returns the channel's state. The client receives this state, followed by exactly the
       events that came after it.
     - ``publish(user, member, data)`` handles data that a member publishes.
@@ -103,7 +104,7 @@ def with_hub(
     alias = alias_of(using, streams[0])
     options |= {
         "origins": checked_origins(origins),
-        "subscribe": subscribe and with_user(subscribe),
+        "subscribe": subscribe and DecidesAlone(with_user(subscribe, on_primary=True)),
         "snapshot": snapshot and with_user(with_consistent_sequence(alias, snapshot)),
         "publish": with_user(publish) if callable(publish) else publish,
         "rpc": rpc and (with_user(rpc) if options.get("binary") else _with_plain_result(with_user(rpc))),

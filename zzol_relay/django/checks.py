@@ -8,10 +8,9 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Literal
 
-from django import db
 from django.apps import AppConfig
 from django.core import checks
-from django.db import connections, router, transaction
+from django.db import connections
 from django.utils.module_loading import autodiscover_modules
 
 from zzol_relay.base.errors import ConfigurationError, UnknownStreamError
@@ -19,7 +18,6 @@ from zzol_relay.base.requirements.server_requirements import Caution, Check, Not
 from zzol_relay.django.config import SETTING, configs
 from zzol_relay.django.databases import engine_of
 from zzol_relay.django.relays import get_relay
-from zzol_relay.django.replicas import CHECK_ID, find_replica_reads
 
 _SERVERS = ("database", "redis")
 """Names of the checks that fail when a server is unreachable."""
@@ -58,10 +56,6 @@ def check_relay(app_configs: Sequence[AppConfig] | None = None, **options: Any) 
             report = check_all(relay.settings, engine=engine_of(alias))
             messages += _messages(alias, report)
             messages += _check_sqlite(alias)
-            # Skip the router check if the database is unavailable, because Django could wait for it forever.
-            is_unavailable = any(line.name == "database" and line.verdict == "fail" for line in report)
-            if router.routers and not is_unavailable:
-                messages += _check_routers(alias)
         return messages
     except ConfigurationError as error:
         return [checks.Error(str(error), id="zzol_relay.setting")]
@@ -92,16 +86,6 @@ def _check_sqlite(alias: str) -> list[checks.CheckMessage]:
             id="zzol_relay.sqlite",
         )
     ]
-
-
-def _check_routers(alias: str) -> list[checks.CheckMessage]:
-    try:
-        with transaction.atomic(using=alias):
-            finding = find_replica_reads(alias)
-    except db.Error as error:
-        return [checks.Info(f"routers: not checked: {error}", obj=alias, id="zzol_relay.not_checked")]
-    # Use Info so that ``check --fail-level WARNING`` passes, since stale reads may be harmless in this project.
-    return [] if finding is None else [checks.Info(finding.text, hint=finding.fix, obj=alias, id=CHECK_ID)]
 
 
 def _messages(alias: str, report: Sequence[Check]) -> list[checks.CheckMessage]:

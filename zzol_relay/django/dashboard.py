@@ -35,24 +35,23 @@ _FORM = "application/x-www-form-urlencoded"
 _TIMEOUT_SECONDS = 60.0
 
 
-def _role_of_staff(user: Any) -> Role | None:
-    if not getattr(user, "is_staff", False):
-        return None
-    return "admin" if getattr(user, "is_superuser", False) else "readonly"
+def _only_superusers(user: Any) -> Role | None:
+    is_admitted = getattr(user, "is_staff", False) and getattr(user, "is_superuser", False)
+    return "admin" if is_admitted else None
 
 
 def dashboard_urls(
     *,
-    role: Callable[[Any], Role | None] = _role_of_staff,
+    role: Callable[[Any], Role | None] = _only_superusers,
     payloads: bool = True,
     hidden_types: Collection[str] = (),
     using: str | None = None,
 ) -> Any:
     """Return the dashboard's URL patterns, for use as ``path("relay/", dashboard_urls())``.
 
-    This requires the ``dashboard`` extra. By default, staff users have read-only access, and staff who are superusers
-    can also make changes. To customize access, pass a ``role(user)`` function. It is called for active, logged-in
-    users, and returns ``"admin"``, ``"readonly"``, or None to deny access. See ``Relay.dashboard`` for ``payloads`` and
+    This requires the ``dashboard`` extra. By default, it admits only superusers who are staff, because it shows the
+    data of all events. To admit others, pass a ``role(user)`` function. It is called for active, logged-in users, and
+    returns ``"admin"``, ``"readonly"``, or None to deny access. See ``Relay.dashboard`` for ``payloads`` and
     ``hidden_types``.
     """
     refuse_async(role=role)
@@ -68,7 +67,7 @@ def dashboard_urls(
             # This event makes the overview page reload, which takes the user to the login page.
             return HttpResponse("event: over\ndata: \n\n", content_type="text/event-stream")
         if logged_in:
-            raise PermissionDenied("you may not see the dashboard of zzol_relay")
+            raise PermissionDenied("you may not see the dashboard; dashboard_urls(role=...) decides who may")
         return _to_login(request)
 
     # The dashboard's forms don't carry Django's CSRF token. It rejects cross-site submissions itself.

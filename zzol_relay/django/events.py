@@ -25,11 +25,12 @@ from zzol_relay.base.events.data import encode_data
 from zzol_relay.base.events.event import Event, event_of
 from zzol_relay.base.matched_texts import NOT_DURABLE
 from zzol_relay.django.config import SETTING, alias_of, configs
+from zzol_relay.django.consistent_reads import begin_consistent_read
 from zzol_relay.django.data import to_json_values
 from zzol_relay.django.databases import borrowed
 from zzol_relay.django.private import in_tests
 from zzol_relay.django.relays import event_types, running_relay
-from zzol_relay.django.replicas import warn_of_replica_reads
+from zzol_relay.django.replicas import install_router
 from zzol_relay.django.transactions import atomic_connection, join_transaction
 from zzol_relay.hub.position import Position
 from zzol_relay.outbox.recorder import listed_events
@@ -115,15 +116,20 @@ def cancel(event_id: uuid.UUID | str | None, *, using: str | None = None) -> boo
 
 
 def position(channel: str, *, using: str | None = None) -> Position:
-    """Return a durable channel's position. Call it first in the atomic block that reads the channel's state."""
+    """Return a durable channel's position. Call it first in the atomic block that reads the channel's state.
+
+    The rest of the transaction runs under REPEATABLE READ and reads from the primary, so that the state matches the
+    position. Raises ``RecordingError`` if the transaction has already run a query at a weaker isolation level.
+    """
     stream = str(channel).partition(":")[0]
     alias = alias_of(using, stream)
     with atomic_connection(alias) as wrapper:
         relay = running_relay(alias)
-        warn_of_replica_reads(alias, "position")
+        install_router()
         connection = borrowed(wrapper)
         try:
             with discarding_if_interrupted(wrapper.close):
+                begin_consistent_read(wrapper)
                 return relay.position(connection, channel)
         except ConfigurationError as error:
             if NOT_DURABLE not in str(error):

@@ -23,7 +23,7 @@ from zzol_relay.consumers.handler_calls import converting_exit_exceptions
 from zzol_relay.consumers.sessions import Scope
 from zzol_relay.consumers.transactions.savepoint import HandlerOutcome
 from zzol_relay.django.databases import borrowed
-from zzol_relay.django.replicas import warn_of_replica_reads
+from zzol_relay.django.replicas import reading_from_primary
 from zzol_relay.django.threads import close, like_a_request
 from zzol_relay.django.transactions import waits_for_commit
 
@@ -44,11 +44,10 @@ _LEFT_OPEN = "the handler has left an atomic() block open, perhaps in a generato
 def handler_transaction(alias: str, handler: Callable[[InboundEvent], object]) -> Iterator[Scope]:
     """Open a READ COMMITTED transaction on this thread's connection, and commit it when the block ends."""
     wrapper: Any = connections[alias]
-    with like_a_request(keep=alias):
+    with like_a_request(keep=alias), reading_from_primary():
         try:
             with ExitStack() as stack:
                 _begin(wrapper, stack)
-                warn_of_replica_reads(alias, "consumer")
                 yield _Scope(wrapper, handler)
                 # Log on_commit() errors instead of raising them. The events are committed by then, so an error must not
                 # count as a handler failure or skip other events' callbacks.

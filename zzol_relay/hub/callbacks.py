@@ -10,10 +10,12 @@ from typing import Any, TypeVar
 
 from zzol_relay.base.background.callables import refuse_async
 from zzol_relay.base.background.user_code import raise_if_stray
+from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.forwarding import Forward
 from zzol_relay.hub.rooms.publication import Render
 from zzol_relay.hub.rooms.snapshot import Snapshot
+from zzol_relay.hub.rules import Rules
 
 T = TypeVar("T")
 
@@ -23,6 +25,16 @@ OnUnsubscribe = Callable[[Member], object]
 OnPublish = Callable[[Member, Any], object]
 OnRpc = Callable[[Client, str, Any], object]
 OnSend = Callable[[Client, Any], object]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class DecidesAlone:
+    """Marks a ``subscribe`` callback that needs no rule beside it. Only for Django's hub, which has no tokens."""
+
+    callback: OnSubscribe
+
+    def __call__(self, member: Member) -> bool | Awaitable[bool]:
+        return self.callback(member)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -39,6 +51,22 @@ class Callbacks:
 
     def __post_init__(self) -> None:
         refuse_async(unsubscribe=self.unsubscribe, send=self.send, render=self.render)
+
+    def check_rules(self, stream: str, rules: Rules) -> None:
+        """Raise ``ConfigurationError`` if the stream's rules and these callbacks don't fit together."""
+        if self.subscribe is None:
+            return
+        if rules.subscribe is None and not isinstance(self.subscribe, DecidesAlone):
+            raise ConfigurationError(
+                f"a subscribe callback only narrows a stream's rule, so {stream!r} needs one. Pass"
+                f' rules={{"{stream}": Rules(subscribe="token")}} to require a token for the channel as well, or write'
+                ' "user" for any client with a user ID, or "anyone" to let the callback alone decide'
+            )
+        if rules.without_subscription:
+            raise ConfigurationError(
+                f"remove without_subscription from the rules of {stream!r}, and let clients subscribe first:"
+                " those commands would bypass the subscribe callback"
+            )
 
 
 async def result_of(callback: Callable[..., T | Awaitable[T]], *arguments: Any) -> T:

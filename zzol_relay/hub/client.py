@@ -443,6 +443,8 @@ class Member:
         self.wire_format = 2 * (self.channel_name != channel) + client.codec.binary
         self.data = data
         self.by_server = False
+        # Whether the server subscribed the client because of its token's channels or subs claim.
+        self.by_token = False
         self.granted = grant is not None or client.grant.allows(channel) or self._is_own_channel(client.user)
         self.grant = grant
         # The expiry and info set by the backend or a directive. A token can't extend this expiry or replace this info.
@@ -490,7 +492,11 @@ class Member:
     @property
     def revoked(self) -> bool:
         """Whether access came from the connection token, and the refreshed token no longer grants it."""
-        if not self.granted or self.grant is not None:
+        if self.by_token:
+            listed = {*self.client.grant.channels, *self.client.grant.subs}
+            if self.channel in listed or self.channel_name in listed:
+                return False
+        elif not self.granted or self.grant is not None:
             return False
         return not self.client.grant.allows(self.channel) and not self._is_own_channel(self.user)
 

@@ -68,6 +68,7 @@ class Commands:
             # Fast path for every publication: without a backend, the answer is the same for all channels.
             self.forwards = lambda name: forwarder is not None
         self.dropped_sends = DroppedSends()
+        self.asking_commands = membership.asking_commands
         self._backend = backend
         self._forwarder = forwarder
         self._server_subscriptions = server_subscriptions

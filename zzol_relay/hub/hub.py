@@ -19,7 +19,7 @@ from typing import Any, Self
 from websockets.asyncio.server import ServerConnection
 
 from zzol_relay.base.background.callables import refuse_async
-from zzol_relay.base.background.loop_calls import OwnerLoop, is_blocked, require_loop
+from zzol_relay.base.background.loop_calls import OwnerLoop, require_loop
 from zzol_relay.base.background.loop_origin import LoopOrigin
 from zzol_relay.base.background.loops import LoopHealth, repeat
 from zzol_relay.base.background.stopping import shield_from_cancel_scopes
@@ -66,7 +66,7 @@ from zzol_relay.hub.session import Session
 from zzol_relay.hub.statistics import Statistics
 from zzol_relay.hub.wire import asgi
 from zzol_relay.hub.wire.codecs import codec_of
-from zzol_relay.hub.wire.codes import CloseCode, check_close_code, name_of
+from zzol_relay.hub.wire.codes import CloseCode, check_close_code, name_of, unknown_channel
 from zzol_relay.hub.wire.connection import PROTOBUF_SUBPROTOCOL, Connection, select_subprotocol
 from zzol_relay.hub.wire.origins import checked_origins, origin_allowed
 from zzol_relay.hub.wire.protocol import Codec, Reply
@@ -588,6 +588,9 @@ class Hub:
             channel: The channel, as ``stream:key``.
             data: The data to send.
             latest: See ``Relay.publish``.
+
+        Raises:
+            RefusedError: The hub does not serve the channel.
         """
         room = self._rooms.get(self._rules.channel(channel))
         if room:
@@ -598,7 +601,7 @@ class Hub:
             name = self._rules.channel(channel)
             stream, _, key = (name if isinstance(name, str) else "").partition(":")
             if not key or stream not in self._rules.by_stream:
-                self._warnings.unknown_channel(channel)
+                raise unknown_channel()
 
     def _publish(self, channel: str, publication: Publication) -> None:
         if self._loop.hand_over(self._publish, channel, publication):
@@ -685,10 +688,7 @@ class Hub:
             async with asyncio.timeout(self.limits.command_timeout):
                 if not origin or not origin.runs_in_another_thread:
                     return await read()
-                # The rooms belong to the hub's loop, but that loop may be blocked waiting for the caller. A shard's
-                # reader must start there in any case, or clients would get no events once the caller's loop ends.
-                if self._rooms.shard_of(channel).position and await is_blocked(origin.loop):
-                    return await read()
+                # Rooms start tasks, which would die with the caller's loop, so only the hub's loop may touch them.
                 return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(read(), origin.loop))
         except TimeoutError:
             raise BrokerUnavailableError(f"the history of {channel} could not be read in time; try again") from None

@@ -9,18 +9,19 @@ is waiting for that step are buffered.
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 from zzol_relay.base.background.user_code import CALLBACK_ERRORS, containing_cancellations
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.telemetry import HubRefused, HubSubscribed, HubUnsubscribed, Observer
 from zzol_relay.hub.backend.calls import BackendCalls
-from zzol_relay.hub.callbacks import Callbacks, result_of
-from zzol_relay.hub.client import Client, Member, pushes_for
+from zzol_relay.hub.callbacks import Callbacks, OnSubscribe, result_of
+from zzol_relay.hub.client import Client, Member, current_command, pushes_for
 from zzol_relay.hub.control.unconfirmed import Unconfirmed
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.per_user_validation import PerUserValidator
@@ -62,6 +63,8 @@ class Membership:
         per_user_validator: PerUserValidator,
     ) -> None:
         self.blocks = blocks
+        self.asking_commands: Counter[asyncio.Task[Any] | None] = Counter()
+        """How many ``subscribe`` callbacks each command is waiting for."""
         self._rooms = rooms
         self._listeners = listeners
         self._callbacks = callbacks
@@ -111,16 +114,16 @@ class Membership:
         await self._wait_for_turn(member)
         self.check_not_barred(member)
         self._check_space(member)
+        # Only a callback that is marked with ``DecidesAlone`` can lack a rule.
         default_rule: Subscribers = "token" if subscribe is None else "anyone"
         subscribe_rule = member.rules.subscribe or default_rule
         if subscribe_rule != "backend" and not satisfies_rule(subscribe_rule, member.user, member.granted):
             raise RefusedError("permission denied")
-        if subscribe is not None:
-            with containing_cancellations():
-                is_allowed = await result_of(subscribe, member)
-            if not is_allowed:
-                raise RefusedError("permission denied")
+        if subscribe is not None and not await self._ask(subscribe, member):
+            raise RefusedError("permission denied")
         try:
+            if member.client.closed:
+                raise RefusedError("permission denied")
             async with self._rooms.visit(member.channel, request.epoch) as room:
                 with room.expecting(member):
                     backend_state = None
@@ -138,15 +141,26 @@ class Membership:
             if not member.subscribed:
                 member.end()
 
+    async def _ask(self, subscribe: OnSubscribe, member: Member) -> bool:
+        """Run the ``subscribe`` callback, and keep its command from being canceled if the client leaves meanwhile."""
+        reference = current_command.get()
+        command = None if reference is None else reference()
+        self.asking_commands[command] += 1
+        try:
+            with containing_cancellations():
+                return await result_of(subscribe, member)
+        finally:
+            self.asking_commands[command] -= 1
+            if not self.asking_commands[command]:
+                del self.asking_commands[command]
+
     def check_not_barred(self, member: Member) -> None:
         """Raise ``RefusedError`` for a blocked user, another user's channel, or a private channel without a token."""
         user = member.user
         owner = member.rules.owner(member.channel)
         if owner is not None and (owner != user or not user):
             raise RefusedError("permission denied: this is the personal channel of another user")
-        prefix = member.rules.private_prefix
-        is_private = prefix and member.key.startswith(prefix)
-        if is_private and not member.granted:
+        if not member.granted and member.rules.is_private(member.key):
             raise RefusedError("permission denied: this channel is private, and needs a token that allows it")
         if self.blocks.get(user, member.channel) or self.blocks.get(user, ""):
             raise RefusedError("permission denied: blocked")

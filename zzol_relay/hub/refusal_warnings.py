@@ -1,4 +1,4 @@
-"""Log refused connections and misaddressed ``Hub.send()`` calls, because pages and callers can't see the reason."""
+"""Log refused connections, because pages can't see the reason."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _LOG_INTERVAL_SECONDS = 10.0
 
 
 class RefusalWarnings:
-    """Logs each cause at most once every ten seconds, so that neither clients nor a game loop can flood the log."""
+    """Logs each cause at most once every ten seconds, so that clients can't flood the log."""
 
     def __init__(self) -> None:
         self.origin_log: logging.LoggerAdapter[logging.Logger] = _log
@@ -37,13 +37,6 @@ class RefusalWarnings:
             advice = "serve it from an address, not a file" if origin == "null" else "add it to origins (--origin)"
             self.origin_log.warning(
                 f"refused a web page; if it is yours, {advice}", extra={"origin": origin_for_log(origin)}
-            )
-
-    def unknown_channel(self, channel: str) -> None:
-        if self._is_due("unknown channel"):
-            _log.warning(
-                "hub.send() dropped a message for an unknown channel; write stream:key, with a stream of this hub",
-                extra={"channel": channel},
             )
 
     def _is_due(self, cause: str) -> bool:

@@ -39,7 +39,10 @@ class Rules:
     """
 
     subscribe: Subscribers | None = None
-    """Who may subscribe. If the hub has a ``subscribe`` callback, the callback must also allow the subscription."""
+    """Who may subscribe. The default is ``token``. A hub with a ``subscribe`` callback must set this rule, and the
+    callback can only narrow it. With ``user`` and ``anyone``, a channel whose key starts with ``$`` or contains ``#``
+    still requires a token that grants access.
+    """
     publish: Publishers | None = None
     """Which members may publish. Their messages go to the hub's ``publish`` handler, which may still refuse them."""
     presence: bool | None = None
@@ -56,8 +59,8 @@ class Rules:
     """The maximum number of publications that a client can recover, or find in the history. At most 1,000,000."""
     without_subscription: Collection[str] = ()
     """The commands that a client may use without subscribing: any of ``publish``, ``presence`` and ``history``. The
-    client must still satisfy the ``subscribe`` rule, which by default requires a token for the channel. The
-    ``subscribe`` callback isn't called.
+    client must still satisfy the ``subscribe`` rule, which by default requires a token for the channel. A hub
+    with a ``subscribe`` callback can't use this rule.
     """
     show_sender: bool = False
     """Whether clients receive each event's sender in the ``info`` field."""
@@ -98,6 +101,13 @@ class Rules:
             )
         if self.per_user is not None and self.binary:
             raise ConfigurationError("a stream with per_user cannot be binary: set binary to false for this stream")
+
+    def is_private(self, key: str) -> bool:
+        """Return whether the channel with this key requires a token, even if the ``subscribe`` rule doesn't."""
+        if self.private_prefix and key.startswith(self.private_prefix):
+            return True
+        # Centrifugo restricts channels with such names, so applications that come from there rely on it.
+        return self.subscribe in ("user", "anyone") and (key.startswith("$") or "#" in key)
 
     def owner(self, channel: str) -> str | None:
         """Return the user who owns a personal channel in this stream, or None if the channel isn't personal."""

@@ -89,8 +89,10 @@ class Session:
         finally:
             self._task = None
             for task, (name, _) in self._running.items():
-                # Inputs have side effects, so let them finish even though the client has disconnected.
-                if name not in INPUTS:
+                # Inputs and the subscribe callback have side effects, so let them finish even though the client has
+                # disconnected. A join that the callback allows then fails, which calls ``unsubscribe``.
+                is_asking = client.closed and task in self._commands.asking_commands
+                if name not in INPUTS and not is_asking:
                     task.cancel()
             for member in tuple(client.members.values()):
                 member.end()

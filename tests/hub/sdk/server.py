@@ -11,7 +11,7 @@ from websockets.asyncio.server import serve
 
 from tests.support.waiting import until
 from zzol_relay import Relay, Settings, Stream, TelemetryEvent
-from zzol_relay.hub import Limits, RefusedError, Snapshot, Tokens
+from zzol_relay.hub import Limits, RefusedError, Rules, Snapshot, Tokens
 from zzol_relay.telemetry import HubClosed
 
 SECRET = "a secret of the tests, with enough characters"
@@ -66,7 +66,8 @@ async def main(
 
     hub = relay.hub(
         "room", "chat", tokens=TOKENS, origins=[origin], presence=presence, limits=Limits(**limits),
-        subscribe=lambda member: member.granted and member.key != "closed",
+        rules=dict.fromkeys(("room", "chat"), Rules(subscribe="token")),
+        subscribe=lambda member: member.key != "closed",
         snapshot=snapshot, publish=publish, rpc=rpc,
     )  # fmt: skip
     async with relay, hub:

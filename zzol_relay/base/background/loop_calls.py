@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 from collections.abc import Callable
 from typing import Any
 
-_BLOCKED_SECONDS = 0.25
 _MAX_PENDING_CALLS = 10_000
 
 
@@ -47,14 +45,6 @@ class OwnerLoop:
     def _run(self, work: Callable[..., object], args: tuple[Any, ...]) -> None:
         self._pending.pop()
         work(*args)
-
-
-async def is_blocked(loop: asyncio.AbstractEventLoop) -> bool:
-    """Return whether another thread's loop fails to run a callback promptly."""
-    answer: concurrent.futures.Future[None] = concurrent.futures.Future()
-    loop.call_soon_threadsafe(answer.set_result, None)
-    done, _ = await asyncio.wait([asyncio.wrap_future(answer)], timeout=_BLOCKED_SECONDS)
-    return not done
 
 
 def require_loop(method: str) -> None:

@@ -57,7 +57,8 @@ class Options(msgspec.Struct, frozen=True, omit_defaults=True):
 
     ``data`` is sent to the client when it is subscribed. ``expires`` is a Unix time, or 0 for no expiry. ``id`` is the
     ID of the directive that created the subscription; repeated subscribe directives don't change it.
-    ``by_directive`` marks the subscriptions from ``Hub.subscribe``, and isn't stored.
+    ``by_directive`` marks the subscriptions from ``Hub.subscribe``, and ``by_token`` those from the connection token's
+    claims. Neither is stored.
     """
 
     info: Any = None
@@ -65,6 +66,7 @@ class Options(msgspec.Struct, frozen=True, omit_defaults=True):
     expires: float = 0.0
     id: str = ""
     by_directive: bool = False
+    by_token: bool = False
     from_start: bool = False
     """Whether the caller asked for offset 0 without an epoch. Not stored."""
 
@@ -232,8 +234,9 @@ class ServerSubscriptions:
                 may_omit_stream = stream == self._rules.default_stream and ":" not in user
                 name = f"#{user}" if may_omit_stream else f"{stream}:#{user}"
                 wanted[name] = Options()
-        wanted |= dict.fromkeys(grant.channels, Options())
-        wanted |= {name: Options(given.get("info"), given.get("data")) for name, given in grant.subs.items()}
+        wanted |= dict.fromkeys(grant.channels, Options(by_token=True))
+        for name, given in grant.subs.items():
+            wanted[name] = Options(given.get("info"), given.get("data"), by_token=True)
         for name in request.subs or ():
             options = self.stored_options(user, self._rules.channel(name))
             if options is not None:
@@ -279,6 +282,7 @@ class ServerSubscriptions:
         """
         results: dict[str, Reply] = {}
         overflow: list[str] = []
+        failures: list[Exception] = []
         space = self._limits.max_buffered // 2
 
         def send_reply(name: str, result: Reply) -> None:
@@ -303,16 +307,19 @@ class ServerSubscriptions:
                     results[name] = large.result | {"publications": []}
             except RefusedError as error:
                 if error.temporary:
-                    raise
-                # Skip the channel instead of failing the connect: a token may list channels that only other hubs serve.
-                self._refused(error)
+                    failures.append(error)
+                else:
+                    # Only skip the channel, because a token may list channels that only other hubs serve.
+                    self._refused(error)
+            except Exception as error:
+                failures.append(error)
 
-        try:
-            async with asyncio.TaskGroup() as tasks:
-                for name in wanted:
-                    start_task(enter(name), name="zzol-relay-hub-command", group=tasks)
-        except ExceptionGroup as errors:
-            raise errors.exceptions[0] from errors.exceptions[0].__cause__
+        # Raise a failure only at the end, so that it doesn't cancel another channel's subscribe callback halfway.
+        async with asyncio.TaskGroup() as tasks:
+            for name in wanted:
+                start_task(enter(name), name="zzol-relay-hub-command", group=tasks)
+        if failures:
+            raise failures[0]
         return results, overflow
 
     async def _recover(self, client: Client, name: str, options: Options, sent_reply: Reply) -> None:
@@ -345,6 +352,7 @@ class ServerSubscriptions:
             channel_name=name,
         )
         member.by_server = True
+        member.by_token = options.by_token
         member.server_grant = grant
         if options.by_directive:
             self._renewable.add(member)

@@ -51,7 +51,7 @@ class NotRecoverableError(RelayError):
 class Publication(msgspec.Struct, gc=False):
     """An entry, rendered for clients.
 
-    - ``data``: the JSON payload, or empty if ``render`` raised ``NotRecoverableError``.
+    - ``data``: the JSON payload, or empty if ``render`` raised an exception.
     - ``id``: the entry ID, or "0-0" if there is no entry.
     - ``latest``: if set, a newer publication with the same value may replace this one.
     - ``former``: the original entry ID of an event that was republished after Redis lost it. For a repeat that carries
@@ -164,11 +164,19 @@ def latest_only(publications: Sequence[Publication]) -> list[Publication]:
     return [each for each in publications if not each.latest or newest[each.latest] is each]
 
 
+def _is_json(entry: Entry) -> bool:
+    try:
+        as_json(entry.data)
+    except (ValueError, RecursionError):
+        return False
+    return True
+
+
 class Renderer:
     """Turns entries into publications using ``render``.
 
-    An entry that fails to render is skipped. Recent failures are remembered, so that rereading the entry doesn't report
-    it again.
+    If ``render`` fails, the entry is unrecoverable, so clients reload their state. An entry that isn't JSON is skipped.
+    Recent failures are remembered, so that rereading the entry doesn't report it again.
     """
 
     def __init__(
@@ -217,7 +225,7 @@ class Renderer:
                     key = field
                 _split_private_data(publication, field, shares, key)
         except ValueError as error:
-            self._report(entry, error)
+            self._report(entry, error, is_render_error=False)
             return None
         return publication
 
@@ -236,8 +244,9 @@ class Renderer:
         except NotRecoverableError:
             return Publication(b"", entry.id)
         except CALLBACK_ERRORS as error:
-            self._report(entry, error)
-            return None
+            is_render_error = self._render is not None and _is_json(entry)
+            self._report(entry, error, is_render_error=is_render_error)
+            return Publication(b"", entry.id) if is_render_error else None
         tags = {"type": entry.type, "id": entry.event_id}
         sequence = entry.sequence
         if sequence is not None:
@@ -286,17 +295,18 @@ class Renderer:
             publication.overhead += sum(map(len, publication.info.values()))
         publication.overhead += len(publication.exact or b"")
 
-    def _report(self, entry: Entry, error: BaseException) -> None:
+    def _report(self, entry: Entry, error: BaseException, *, is_render_error: bool) -> None:
         if (entry.channel, entry.id) in self._reported:
             return
         self._reported[entry.channel, entry.id] = None
         if len(self._reported) > _MAX_REPORTED:
             del self._reported[next(iter(self._reported))]
         about = {"stream": entry.channel.partition(":")[0], "id": entry.id}
-        if isinstance(error, UnicodeDecodeError | msgspec.DecodeError):
-            # No traceback: any producer can write such an entry, and it is not a bug in render.
-            _log.warning("an entry is not valid JSON; clients do not get it", extra={**about, "error": str(error)})
-        else:
+        if is_render_error:
             logged = redacting_exc_info(error, entry.data)
-            _log.warning("render failed for an entry; clients do not get it", extra=about, exc_info=logged)
+            _log.warning("render failed for an entry, so its clients reload their state", extra=about, exc_info=logged)
+        else:
+            # No traceback, because any producer can write such an entry. Other errors than these may quote the data.
+            reason = str(error) if isinstance(error, UnicodeDecodeError | msgspec.DecodeError) else type(error).__name__
+            _log.warning("an entry is not valid JSON; clients do not get it", extra={**about, "error": reason})
         self._observe(HubRenderFailed(about["stream"]))

@@ -31,7 +31,7 @@ from zzol_relay.hub.rooms.stream_room import StreamRoom
 from zzol_relay.hub.rules import Rulebook
 from zzol_relay.hub.scheduler import HubScheduler
 from zzol_relay.hub.sql.channel_log import ChannelLog
-from zzol_relay.hub.wire.codes import ErrorCode, RefusedError, try_again
+from zzol_relay.hub.wire.codes import ErrorCode, RefusedError, try_again, unknown_channel
 from zzol_relay.subscriptions.subscription import Feed, Loss, Subscription, is_behind
 
 _log = get_logger("zzol_relay.hub")
@@ -145,9 +145,7 @@ class Rooms:
             raise RefusedError("unknown channel: this is not a valid name", ErrorCode.UNKNOWN_CHANNEL) from None
         stream, _, key = channel.partition(":")
         if not key or stream not in self._keys:
-            raise RefusedError(
-                "unknown channel: write stream:key, with a stream of this hub", ErrorCode.UNKNOWN_CHANNEL
-            )
+            raise unknown_channel()
         return self._shards[key_among(self._keys[stream], channel)]
 
     @asynccontextmanager

@@ -121,6 +121,10 @@ class UnavailableError(RefusedError):
     """One step of a command failed temporarily. ``refusals.answer_to`` decides if the command is safe to retry."""
 
 
+def unknown_channel() -> RefusedError:
+    return RefusedError("unknown channel: write stream:key, with a stream of this hub", ErrorCode.UNKNOWN_CHANNEL)
+
+
 def try_again(message: str) -> RefusedError:
     return UnavailableError(message, ErrorCode.INTERNAL, temporary=True)
 
