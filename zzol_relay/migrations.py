@@ -2,7 +2,7 @@
 
 The relay's Alembic revisions and version table (``<table_prefix>alembic_version``) are separate from yours. These
 functions read their settings from the environment unless you pass ``settings`` or individual options such as
-``table_prefix`` and ``schema``. If you pass both, they use ``settings`` and log a warning about the ignored options.
+``table_prefix`` and ``schema``. Options that contradict ``settings`` are refused.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def migrate(
     must commit it yourself. With an ``AsyncConnection``, use ``await connection.run_sync(migrate)``. Raises
     ``SchemaError`` after waiting 60 seconds for another process to finish migrating.
 
-    If you pass ``settings``, other options are ignored with a warning.
+    Pass either ``settings`` or options.
 
     On MySQL and MariaDB, call this first in its transaction. Applying a revision commits any earlier work, and an
     earlier query's snapshot would hide another process's migration.
@@ -125,11 +125,7 @@ def _choose_settings(settings: Settings | None, options: Mapping[str, Any]) -> S
         return Settings.load(**options)
     ignored = [name for name, value in options.items() if getattr(settings, name, _MISSING) != value]
     if ignored:
-        _log.warning(
-            "options passed to a migration function are ignored, because settings= overrides them. Set them in the"
-            " Settings object instead",
-            extra={"options": ", ".join(ignored)},
-        )
+        raise ConfigurationError(f"give settings or single options, not both; move {', '.join(ignored)} into settings")
     return settings
 
 

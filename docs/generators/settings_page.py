@@ -44,7 +44,7 @@ Arguments, variables and the file take the same spellings, in small or capital l
 | Kind | Examples |
 |---|---|
 | Duration | `0.5` (seconds), `500ms`, `90s`, `10m`, `1h30m`, `7d`, `2 weeks`, or a `timedelta` |
-| Size | `4096` (bytes), `256KiB`, `4MB`. `MB` is 1,000,000 bytes; `MiB`, `Mi` and `M` are 1,048,576. |
+| Size | `4096` (bytes), `256KiB`, `4MB`. `MB` is 1,000,000 bytes; `MiB` and `Mi` are 1,048,576. |
 | Integer | `10000`, `10_000`, `10,000` |
 | Switch | `true`, `yes`, `on`, `1`; `false`, `no`, `off`, `0` |
 | URL | see [Connections](../running/connections.md) |
@@ -55,18 +55,18 @@ Every duration in the Python API takes the same forms, and every moment also tak
 A duration must be finite, except that `math.inf` means "no limit" for a retention, for `max_delay`, and for the wait
 of a single call, such as the `timeout` of `relay.request()`.
 
-Some spellings are easy to misread. The log warns once of each, and says how it was read:
+A value that could mean two things is refused:
 
-| You write | It is read as | Write instead |
-|---|---|---|
-| `6M` | 6 minutes | `6m`, or `180d` for 6 months |
-| `20.000`, also without quotes in the file | 20 | `20000`, or `20` |
-| `7` as a retention or as `keep` | 7 seconds | `7d`, or `7s` |
-| `1.30h` | 78 minutes | `1h30m` |
-| `1M` as a size | 1,048,576 bytes | `1MiB`, or `1MB` |
+| Instead of | Write |
+|---|---|
+| `6M` | `6m` for minutes, or `180d` for months |
+| `20.000` | `20000`, or `20` |
+| `7` as a retention or as `keep` | `7d`, or `7s` |
+| `1.30h` | `1h30m` |
+| `1M` as a size | `1MiB`, or `1MB` |
 
-Quotes, a line end or a byte order mark around such a value do no harm. A key or password with them is accepted both
-with and without them, and the log has a warning. Tokens are signed with the key as it is written.
+Quotes, a line end or a byte order mark around such a value do no harm, but a key or password with them is refused.
+Files must be UTF-8. A file that holds a secret may have a byte order mark and end in a newline.
 
 ## Settings of a relay
 

@@ -60,7 +60,7 @@ _ENDLESS_TIMEOUT_SECONDS = 1e6
 _SCRIPT = "script"
 _SCRIPT_CONFIGS: dict[ScriptConfig, tuple[dict[str, Any], dict[str, Any]]] = {
     "the defaults": ({}, {}),
-    "short retentions": ({"retention": 1}, {"retention": 600}),
+    "short retentions": ({"retention": "1s"}, {"retention": "10m"}),
     "endless retentions": ({"retention": 0, "groups": True}, {"retention": 1e9, "on_dead_letter": "block"}),
 }
 """The stream options and settings that each kind of script declares."""
@@ -89,7 +89,7 @@ class World:
         self._transactions: dict[str, _Transaction] = {}
         self._keys = stream_keys("zzol", "room", schedule.shards)
         self._stream = Stream(
-            name="room", shards=schedule.shards, retention=schedule.retention, groups=schedule.readers
+            name="room", shards=schedule.shards, retention=float(schedule.retention), groups=schedule.readers
         )
 
     def begin(self) -> None:
@@ -215,8 +215,8 @@ class World:
     # Processes
 
     def _start(self, name: str, role: Role, redis: int) -> None:
-        retention = self.schedule.retention_of_rows
-        settings = msgspec.structs.replace(self._settings(redis), **{"retention": retention, **self.schedule.settings})
+        retention = float(self.schedule.retention_of_rows)
+        settings = msgspec.structs.replace(self._settings(redis), **{**self.schedule.settings, "retention": retention})
         process = SteppedProcess(name, role, redis, self.servers, self._stream, settings)
         process.on_check = functools.partial(self._record_check, redis)
         process.on_cleanup = self.ledger.cleanups.append

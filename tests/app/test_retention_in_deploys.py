@@ -159,7 +159,7 @@ def test_a_program_without_tables_logs_how_to_lower_its_retention(
         return [each.fix for each in caplog.records if "keeps a longer retention" in each.message]
 
     add_old_entries(redis_client)
-    short = Stream(name="room", retention=5)
+    short = Stream(name="room", retention="5s")
     without_tables = f"sqlite:///{tmp_path}/empty.db"
     start(Stream(name="room", retention=longer))
     publish_for_a_while(start(short))

@@ -213,7 +213,7 @@ async def test_only_a_notification_is_sent_again_if_an_old_connection_was_closed
         ("me:p@ss@", {}, b"Basic " + b64encode(b"me:p@ss")),
         ("me@", {}, b"Basic " + b64encode(b"me:")),
         ("me:%E2%82%AC@", {}, b"Basic " + b64encode("me:€".encode())),
-        ("me:ä@", {}, b"Basic " + b64encode(b"me:\xe4")),
+        ("me:ä@", {}, b"Basic " + b64encode("me:ä".encode())),
         ("me:pass@", {"authorization": "Bearer ann"}, b"Bearer ann"),
     ],
 )

@@ -1,7 +1,6 @@
 """Values as people type them are read, or refused with the right spelling."""
 
 import contextlib
-import logging
 import random
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -12,6 +11,7 @@ from hypothesis import strategies as st
 
 from tests.support.cli import run_cli
 from zzol_relay import ConfigurationError, Settings, Stream
+from zzol_relay.base.config.settings import server_variables
 from zzol_relay.base.config.settings_file import load_settings, read_file
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.redis.connections.async_client import Connector
@@ -45,7 +45,7 @@ def from_file(tmp_path, text, encoding="utf-8"):
         ("tracing", "Off", False),
         ("batch_bytes", "4MiB", 4_194_304),
         ("batch_bytes", "1.5 MB", 1_500_000),
-        ("max_payload_bytes", "256k", 262_144),
+        ("max_payload_bytes", "256Ki", 262_144),
         ("direct_queue", "10,000", 10_000),
         ("cleanup_timezone", "asia/seoul\r", "Asia/Seoul"),
         ("redis_url", '"redis://a/1"\r', "redis://a/1"),
@@ -106,7 +106,7 @@ def test_no_value_ends_in_another_error(name, value):
         assert name == "schema" or type(found) is type(getattr(Settings(), name))
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_the_file_as_people_write_it(tmp_path, encoding):
     text = """port = "8080"\r\npresence = "yes"\r\norigins = "https://a.example"\r\ncleanup_at = 03:15:00\r
     [streams.room]\r\nsubscribe = "User"\r\nretention = "1h"\r
@@ -166,30 +166,73 @@ def test_times_that_are_ambiguous_or_out_of_range(text):
 
 
 @pytest.mark.parametrize("pasted", PASTED, ids=ascii)
-def test_a_pasted_key_is_accepted_in_both_forms(pasted):
+def test_a_key_with_stray_characters_is_refused_without_its_value(pasted):
     key = pasted.format(KEY)
-    assert api_keys(Settings(api_key=key)) == [key, KEY]
-    access = Access(password=key, readonly_password=pasted.format("only-looking"))
-    assert [access.role_of(each) for each in (key, KEY, "only-looking", "")] == ["admin", "admin", "readonly", None]
-    signed = tokens_of(Settings(token_key="short"), dev=True).issue("ann")
-    assert tokens_of(Settings(token_key=pasted.format("short")), dev=True).check(signed).user == "ann"
+    for name, use in {
+        "second_api_key": lambda: api_keys(Settings(second_api_key=key)),
+        "dashboard_password": lambda: Access(password=key),
+        "token_key": lambda: tokens_of(Settings(token_key=key), dev=True),
+    }.items():
+        with pytest.raises(ConfigurationError, match=f"{name} has quotes, spaces") as raised:
+            use()
+        assert KEY not in str(raised.value)
 
 
-def test_cleaning_gives_no_rights_and_makes_no_key_too_short():
-    assert Access(password='"only-looking"', readonly_password="only-looking").role_of("only-looking") == "readonly"
-    assert Access(password="a" + " " * 8).role_of("a") is None
+@pytest.mark.parametrize("saved", ["{}\n", "{}\r\n", "\ufeff{}\r\n"], ids=ascii)
+def test_a_secret_file_may_have_a_byte_order_mark_and_a_line_end(tmp_path, saved):
+    (tmp_path / "key").write_bytes(saved.format(KEY).encode())
+    assert api_keys(Settings.load({"ZZOL_API_KEY_FILE": str(tmp_path / "key")})) == [KEY]
+    assert api_keys(load_settings(from_file(tmp_path, 'api_key_file = "key"'), {})) == [KEY]
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "cp1252"])
+def test_a_file_must_be_utf_8(tmp_path, encoding):
+    with pytest.raises(ConfigurationError, match="save it as UTF-8"):
+        from_file(tmp_path, 'source = "café"', encoding)
+    with pytest.raises(ConfigurationError, match=r"ZZOL_API_KEY_FILE.*save it as UTF-8"):
+        Settings.load({"ZZOL_API_KEY_FILE": str(tmp_path / "relay.toml")})
+
+
+@pytest.mark.parametrize("text", ['{"api_key": "hunter2"}', "api_key: hunter2", "export ZZOL_API_KEY=hunter2"])
+def test_another_tools_file_is_refused_without_its_values(tmp_path, text):
+    with pytest.raises(ConfigurationError, match="--config takes TOML") as raised:
+        from_file(tmp_path, text)
+    assert "hunter2" not in str(raised.value)
+
+
+def test_two_variables_must_not_disagree_about_a_setting(tmp_path):
+    (tmp_path / "key").write_text(KEY)
+    environ = {"ZZOL_API_KEY_FILE": str(tmp_path / "key"), "ZZOL_API_KEY": KEY}
+    assert Settings.load(environ).api_key == KEY
+    with pytest.raises(ConfigurationError, match=r"ZZOL_API_KEY_FILE.*is also set by ZZOL_API_KEY;"):
+        Settings.load(environ | {"ZZOL_API_KEY": ""})
+
+
+@pytest.mark.parametrize("name", ["token_key", "token_jwks_url", "dashboard_password", "origins", "host"])
+def test_an_empty_variable_does_not_override_the_file(monkeypatch, name):
+    before = load_settings({}, {})
+    monkeypatch.setenv(f"ZZOL_{name.upper()}", "")
+    assert load_settings({}, {}) == before
+    with pytest.raises(ConfigurationError, match=f"ZZOL_{name.upper()} is empty"):
+        load_settings({name: "given"}, {})
+
+
+def test_an_empty_host_variable_does_not_open_the_server_to_the_network():
+    with pytest.raises(ConfigurationError, match="ZZOL_HOST is empty"):
+        server_variables({"ZZOL_HOST": ""})
+
+
+def test_a_name_under_which_data_may_be_stored_stays_as_written(tmp_path, monkeypatch):
+    (tmp_path / "source").write_text("\ufeffshop\n")
+    monkeypatch.setenv("ZZOL_SOURCE_FILE", str(tmp_path / "source"))
+    monkeypatch.setenv("ZZOL_TABLE_PREFIX", "")
+    found = load_settings({"table_prefix": "shop_"}, {})
+    assert (found.source, found.table_prefix) == ("\ufeffshop", "")
 
 
 def test_a_name_that_may_be_in_use_keeps_its_line_end_with_a_warning(caplog):
     assert Settings.load({"ZZOL_KEY_PREFIX": "game\n"}).key_prefix == "game\n"
     assert "setting=key_prefix" in caplog.text
-
-
-def test_a_pasted_key_is_reported_without_its_value(caplog):
-    with caplog.at_level(logging.WARNING):
-        api_keys(Settings(second_api_key=f"\ufeff{KEY}\r"))
-    assert 'setting=second_api_key has="a byte order mark and a line end"' in caplog.text
-    assert KEY not in caplog.text
 
 
 @pytest.mark.parametrize(

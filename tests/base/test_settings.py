@@ -76,7 +76,7 @@ def test_variables_that_kubernetes_sets_for_a_service_are_ignored(service):
         {"key_prefix": ""},
         {"dedup_window": 32.0},
         {"sequence_ttl": 60.0},
-        {"retention": 60.0},
+        {"retention": "60s"},
         {"commit_wait": 2.0},
     ],
     ids=str,
@@ -93,7 +93,7 @@ def test_values_out_of_range_are_refused(arguments):
         {"schema": "game-1"},
         {"commit_wait": 0},
         {"cleanup_timezone": "Asia/Seoul"},
-        {"dedup_window": 32.5, "sequence_ttl": 32.5, "retention": 32.5},
+        {"dedup_window": 3600, "sequence_ttl": 3600, "retention": 3600},
     ],
     ids=str,
 )

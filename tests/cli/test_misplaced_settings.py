@@ -1,11 +1,11 @@
-"""A setting in a table of the file: ``serve`` refuses it, and the other commands warn."""
+"""A setting in a table of the file: every command refuses it."""
 
 import dataclasses
 
 import pytest
 
 from tests.support.cli import run_cli
-from zzol_relay.base.config.settings_file import misplaced
+from zzol_relay.base.config.settings_file import read_file
 from zzol_relay.hub import Backend
 from zzol_relay.server.config import ServedStream, ServerLimits
 from zzol_relay.server.webhooks import ServedWebhook
@@ -29,19 +29,15 @@ def file(tmp_path):
         ("[limits]", "api_key"),
     ],
 )
-def test_a_command_warns_and_prints_the_same(file, table, name):
-    before = run_cli("--config", str(file), "settings")
+def test_a_command_refuses_it(file, table, name):
     file.write_text(f'{file.read_text()}{table}\n{name} = "s3cret"\n')
     after = run_cli("--config", str(file), "settings")
-    without_database = (
-        "zzol-relay: the deployment's effective settings are not shown: the SQLite database file does not exist\n"
-    )
-    assert (after.code, after.out, before.err) == (0, before.out, without_database)
-    assert f"a setting in {table or '[streams.room]'} is ignored: move {name!r} to the top" in after.err
+    assert after.code == 2
+    assert f"{table or '[streams.room]'}: move {name!r} to the top" in after.err
     assert "s3cret" not in after.err
 
 
-def test_serve_only_refuses(file):
+def test_serve_refuses_it(file):
     file.write_text(f'{file.read_text()}audit_retention = "365d"\n')
     answer = run_cli("--config", str(file), "serve", "--check")
     assert answer.code == 2
@@ -53,11 +49,12 @@ def test_a_setting_that_the_stream_has_too_is_explained(file):
     assert "belongs above the first [table]" in run_cli("--config", str(file), "settings").err
 
 
-def test_no_name_that_belongs_in_a_table_causes_a_warning():
-    file = {
-        "streams": {"schema": dict.fromkeys(ServedStream.__struct_fields__)},
-        "webhooks": {"source": dict.fromkeys(ServedWebhook.__struct_fields__)},
-        "backend": {field.name: None for field in dataclasses.fields(Backend)},
-        "limits": {field.name: None for field in dataclasses.fields(ServerLimits)},
+def test_no_name_that_belongs_in_a_table_is_refused(file):
+    tables = {
+        "streams.schema": ServedStream.__struct_fields__,
+        "webhooks.source": ServedWebhook.__struct_fields__,
+        "backend": [field.name for field in dataclasses.fields(Backend)],
+        "limits": [field.name for field in dataclasses.fields(ServerLimits)],
     }
-    assert list(misplaced(file)) == []
+    file.write_text("".join(f"[{table}]\n" + "".join(f"{name} = 1\n" for name in tables[table]) for table in tables))
+    assert read_file(file).keys() == {"streams", "webhooks", "backend", "limits"}

@@ -6,7 +6,6 @@ import pytest
 from tests.support.cli import run_cli
 from tests.support.ports import NOBODY
 from zzol_relay import ConfigurationError, Settings
-from zzol_relay.base.config.parsing import placeholders
 from zzol_relay.base.config.settings_file import load_settings, read_file
 from zzol_relay.consumers.webhooks.requests import Webhook
 from zzol_relay.dashboard.auth import Access
@@ -127,47 +126,20 @@ def test_placeholders_of_other_tools_are_no_keys(form):
         assert NAME not in str(caught.value)
 
 
-@pytest.mark.parametrize(
-    ("key", "warns"),
-    [
-        ("$uperSecretAndLongEnough1", True),
-        ("production-${KEY}-of-the-game", True),
-        ("production-{{ key }}-of-the-game", True),
-        ("$a&d3*0k#skh)!5o)$))zz9&%hr@-akid", False),
-        ("%9f{k2}<x>$(&-0aslkdj1029%", False),
-    ],
-)
-def test_a_key_that_may_be_meant_stays(key, warns, caplog):
-    placeholders._warn.cache_clear()
+@pytest.mark.parametrize("key", ["$a&d3*0k#skh)!5o)$))zz9&%hr@-akid", "%9f{k2}<x>$(&-0aslkdj1029%"])
+def test_a_random_key_with_punctuation_is_accepted(key):
     assert api_keys(Settings(api_key=key)) == [key]
-    assert ("placeholder" in caplog.text, key in caplog.text) == (warns, False)
-
-
-@pytest.mark.parametrize("name", ["password", "readonly_password"])
-@pytest.mark.parametrize("password", ["%Winter2026%", "@ADMIN2026@", "<correct horse battery>", "%Monkey_Keyboard%"])
-def test_a_password_that_a_person_may_have_chosen_stays(name, password, caplog):
-    placeholders._warn.cache_clear()
-    Access(**{name: password})
-    assert ("placeholder" in caplog.text, password in caplog.text) == (True, False)
-
-
-def test_serve_takes_such_a_password_but_no_such_key(path):
-    password = "<correct horse battery staple and some more>"
-    answer = check(path, ROOM, ZZOL_TOKEN_KEY=KEY, ZZOL_DASHBOARD_PASSWORD=password)
-    assert "is a placeholder" not in answer.err
-    for name in ("dashboard_token", "api_key"):
-        answer = check(path, ROOM, ZZOL_TOKEN_KEY=KEY, **{f"ZZOL_{name.upper()}": password})
-        assert (answer.code, f"{name} is a placeholder" in answer.err) == (2, True)
 
 
 @pytest.mark.parametrize(
     "password",
     [
         "%DASHBOARD_PASSWORD%", "%ADMINPASSWORD2%", "%AdminKey%", "%DB_PASS%", "@ADMIN_SECRET@", "@APIKEY@",
-        "<your token here>", "<admin-pwd>", "${WINTER2026}", "__WINTER2026__",
+        "<your token here>", "<admin-pwd>", "${WINTER2026}", "__WINTER2026__", "%Winter2026%", "$adminPassword",
+        "production-${KEY}-of-the-game", "production-{{ key }}-of-the-game",
     ],
 )  # fmt: skip
-def test_a_password_that_names_a_secret_or_has_another_form_is_refused(password):
+def test_a_password_that_looks_like_a_placeholder_is_refused(password):
     with pytest.raises(ConfigurationError, match="dashboard_password is a placeholder"):
         Access(password=password)
 

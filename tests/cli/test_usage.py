@@ -164,9 +164,9 @@ def test_shell_completion_knows_all_commands():
         ("retries now", "--error"),
         ("retries discard", "--error"),
         ("retries discard", "--consumer"),
+        ("dead-letters discard", "--consumer"),
     ],
 )
-def test_commands_that_change_events_point_out_an_empty_filter(command, option, sqlite_engine, cli_env):
+def test_commands_that_change_events_refuse_an_empty_filter(command, option, sqlite_engine, cli_env):
     answer = run_cli(*command.split(), "--all", "--yes", option, "", **cli_env)
-    assert f"{option} is empty" in answer.err
-    assert answer.code == run_cli(*command.split(), "--all", "--yes", **cli_env).code
+    assert (answer.code, "is empty" in answer.err) == (2, True)

@@ -18,7 +18,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import execute, make_dead, record
 from tests.support.streams import statuses
 from tests.support.waiting import wait_until
-from zzol_relay import DeadLetterFilter
+from zzol_relay import ConfigurationError, DeadLetterFilter
 from zzol_relay.telemetry import ConsumerDeadLettered, DataLossDetected
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
@@ -156,15 +156,9 @@ def test_a_slow_search_for_a_correlation_id_continues_where_it_stopped(producer,
 HIDING: list[dict[str, Any]] = [{"payloads": False}, {"hidden_types": ["u.*", "t*"]}]
 
 
-def test_a_bare_hidden_types_string_hides_its_type_and_warns(producer, engine, visit, caplog):
-    (event,) = record(producer, engine)
-    execute(engine, "UPDATE zzol_outbox_event SET event_type = 'paid', payload = :data", data=b'"DE02"')
-    for hidden_types, is_shown in (("paid", False), ("other.*", False), ("other", True), ("", True)):
-        caplog.clear()
-        visitor = visit(hidden_types=hidden_types)
-        visitor.log_in()
-        assert ("DE02" in visitor.get(f"/events/{event.event_id}").text) is is_shown
-        assert ("hidden_types is a string" in caplog.text) is bool(hidden_types)
+def test_a_bare_hidden_types_string_is_refused(visit):
+    with pytest.raises(ConfigurationError, match=r"write hidden_types=\['paid'\]"):
+        visit(hidden_types="paid")
 
 
 @pytest.mark.extended

@@ -22,6 +22,7 @@ from sqlalchemy.pool import NullPool
 
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import MAX_WAIT, wait_until
+from zzol_relay import ConfigurationError
 from zzol_relay.base.errors import EmbeddedServiceError
 from zzol_relay.embedded import DatabaseServer, RedisServer, free_port, sqlite_url, start_database
 from zzol_relay.embedded.redis import find_redis
@@ -362,13 +363,12 @@ def test_setting_up_the_data_does_not_count_toward_the_start_timeout(monkeypatch
         assert server.running
 
 
-def test_start_database_ignores_case_and_warns_of_an_unknown_name(monkeypatch, tmp_path, caplog):
+def test_start_database_ignores_case_and_refuses_an_unknown_name(monkeypatch, tmp_path):
     monkeypatch.setattr("zzol_relay.embedded.mysql.DatabaseServer", Mock())
     assert start_database("MySQL", tmp_path).kind == "mysql"
     assert start_database("SQLite", tmp_path).kind == "sqlite"
-    assert not caplog.records
-    assert start_database("postgres", tmp_path).kind == "sqlite"
-    assert [record.preferred for record in caplog.records] == ["postgres"]
+    with pytest.raises(ConfigurationError, match="'postgres' is not known"):
+        start_database("postgres", tmp_path)
 
 
 @pytest.mark.extended

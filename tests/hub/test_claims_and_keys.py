@@ -24,18 +24,15 @@ def signed(key=KEY, **claims):
 
 @pytest.mark.parametrize("form", PASTED)
 @pytest.mark.parametrize("kind", [str, bytes])
-def test_a_pasted_secret_accepts_both_forms_and_signs_with_the_literal_one(form, kind):
+def test_a_secret_with_stray_characters_is_refused(form, kind):
     literal = form.format(KEY)
-    tokens = Tokens({"a": literal if kind is str else literal.encode()})
-    assert tokens.check(signed(KEY)) == tokens.check(signed(literal)) == Grant("ann")
-    assert jwt.decode(tokens.issue("ann"), literal, ["HS256"])["sub"] == "ann"
+    with pytest.raises(ConfigurationError, match="pasted has quotes, spaces"):
+        Tokens({"pasted": literal if kind is str else literal.encode()})
 
 
-def test_cleaning_warns_and_does_not_make_a_weak_key(caplog):
-    Tokens({"pasted": "s3cret" * 6 + "\n"})
-    assert (len(caplog.records), "s3cret" in caplog.text) == (1, False)
-    with pytest.raises(TokenError, match="unknown key"):
-        Tokens({"a": "k" + " " * 31}).check(signed(b"k".ljust(32, b"\0")))
+def test_a_binary_secret_may_begin_and_end_with_any_byte():
+    key = b" " + bytes(range(128, 160)) + b"\n"
+    assert Tokens({"a": key}).check(signed(key)) == Grant("ann")
 
 
 @pytest.mark.parametrize("escaped", [False, True])

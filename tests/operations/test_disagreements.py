@@ -60,13 +60,13 @@ def names(*instances, **changes):
         (process("a", restore="manual"), process("b"), ["setting:restore"]),
         (process("a", role="app", dedup_window=900), process("b"), ["setting:dedup_window"]),
         (process("a", retention="30d"), process("b", retention="2d"), ["setting:retention"]),
-        (process("a", Stream(name="room", keep=9)), process("b", Stream(name="room", keep=0)),
+        (process("a", Stream(name="room", keep="9s")), process("b", Stream(name="room", keep=0)),
          ["setting:streams.room.keep"]),
         (process("a", consumer={"on_gap": "wait"}), process("b", consumer={}), ["setting:consumers.mail.on_gap"]),
         (process("a", consumer={"types": frozenset("x")}), process("b", consumer={}), ["setting:consumers.mail.types"]),
         (process("a", per_user="hands"), process("b", per_user=""), [f"setting:{PER_USER}"]),
         (process("a", per_user="hands"), process("b", ROOM), []),
-        (process("a", inbox_retention=20), process("b", role="app", heartbeat_interval=60),
+        (process("a", inbox_retention="20s"), process("b", role="app", heartbeat_interval=60),
          ["contradiction:inbox_retention"]),
         (process("a", claim_lease=400), process("b", role="app", poller_delay=300), ["contradiction:dedup_window"]),
     ],
@@ -90,7 +90,7 @@ def test_a_group_that_nobody_declares_is_named_once_it_is_behind():
 
     assert found(1.0, ROOM) == []
     assert "group:mail" in found(301.0, ROOM)
-    assert found(31.0, Stream(name="room", retention=5, groups=True)) == ["group:mail"]
+    assert found(31.0, Stream(name="room", retention="5s", groups=True)) == ["group:mail"]
     assert found(301.0, Stream(name="room", retention=0)) == ["lag:mail"]
     assert found(301.0, GROUPS, consumer={}) == ["lag:mail"]
     assert found(301.0, ROOM, unattended={"mail": 40.0}) == ["no-consumer:mail", "lag:mail"]

@@ -156,7 +156,7 @@ def test_a_consumer_in_php_handles_each_event_once(serve, engine, database_url, 
     def consumer():
         return program("php", EXAMPLES / "consumer.php", **{name: str(value) for name, value in env.items()})
 
-    serve("[streams.room]\ngroups = true\nretention = 0.2")
+    serve("[streams.room]\ngroups = true\nretention = '200ms'")
     with engine.connect() as blocker, consumer():
         wait_until(lambda: redis_client.exists(key) and redis_client.xinfo_groups(key), 60)
         # The consumer is killed with entries that it has read but not finished.

@@ -11,8 +11,7 @@ from zzol_relay.hub import TokenError, Tokens
 from zzol_relay.server.config import tokens_of
 
 
-def test_audience_issuer_leeway_and_a_pasted_key():
-    assert tokens_of(Settings(token_key=f'"{TOKEN_KEY}"\r\n')).check(token()).user == "ann"
+def test_audience_issuer_and_leeway():
     tokens = tokens_of(Settings(token_key=TOKEN_KEY, token_audience="hub", token_issuer="login", token_leeway=600))
     assert tokens.check(token(aud="hub", iss="login", nbf=int(time.time()) + 300)).user == "ann"
     for claims in ({"aud": "other", "iss": "login"}, {"aud": "hub"}):

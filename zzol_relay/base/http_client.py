@@ -298,12 +298,8 @@ def _for_json(headers: Mapping[str, str]) -> dict[str, str]:
 
 
 def _basic(user: str, password: str) -> str:
-    """Build a Basic authentication header from URL credentials, using Latin-1 if possible and UTF-8 otherwise."""
-    login = f"{unquote(user)}:{unquote(password)}"
-    try:
-        encoded = login.encode("latin-1")
-    except UnicodeEncodeError:
-        encoded = login.encode(errors="surrogateescape")
+    """Build a Basic authentication header from URL credentials."""
+    encoded = f"{unquote(user)}:{unquote(password)}".encode(errors="surrogateescape")
     return f"Basic {base64.b64encode(encoded).decode()}"
 
 

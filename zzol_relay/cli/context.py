@@ -12,7 +12,6 @@ import typer
 
 from zzol_relay.app import Relay
 from zzol_relay.base.config.settings import Settings
-from zzol_relay.base.config.settings_file import misplaced
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.cli import logs
 
@@ -40,12 +39,6 @@ def options_of(context: typer.Context) -> Options:
     options = context.obj
     assert isinstance(options, Options)
     return options
-
-
-def warn_of_misplaced(file: Mapping[str, Any]) -> None:
-    """Warn about top-level settings that ended up inside a TOML table. ``serve`` rejects them instead."""
-    for warning in misplaced(file):
-        logs.notify_user(warning)
 
 
 @contextmanager

@@ -39,7 +39,7 @@ from zzol_relay.cli.filters import (
     OlderThan,
     Payload,
     WithError,
-    warn_if_error_is_empty,
+    refuse_empty_consumer,
 )
 from zzol_relay.cli.output import (
     MAX_GROUPS,
@@ -258,7 +258,7 @@ def move(
     pending: Pending = False,
 ) -> None:
     """Replay or discard dead letters, selected by ID or by filter."""
-    warn_if_error_is_empty(error)
+    refuse_empty_consumer(consumer)
     row_filter = DeadLetterFilter(
         channel=channel,
         type=type,

@@ -6,7 +6,6 @@ from typing import Annotated
 
 import typer
 
-from zzol_relay.cli.output import print_note
 from zzol_relay.operations.formatting import parse_duration
 
 OfConsumer = Annotated[str | None, typer.Option("--consumer", metavar="NAME", help="Filter by consumer.")]
@@ -33,7 +32,7 @@ All = Annotated[bool, typer.Option("--all", help="Select all events that match t
 Payload = Annotated[bool, typer.Option("--payload", help="Print the event's data too.")]
 
 
-def warn_if_error_is_empty(error: str | None) -> None:
-    """Point out ``--error ""``, which often comes from an unset shell variable."""
-    if error == "":
-        print_note("--error is empty, so it matches every error")
+def refuse_empty_consumer(consumer: str | None) -> None:
+    """Refuse ``--consumer ""``, which often comes from an unset shell variable."""
+    if consumer == "":
+        raise typer.BadParameter("--consumer is empty; name a consumer, or leave the option out")

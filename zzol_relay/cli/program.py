@@ -12,7 +12,7 @@ from zzol_relay.base.config.settings_file import load_settings, read_file
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.cli import logs
 from zzol_relay.cli.check import check
-from zzol_relay.cli.context import Options, warn_of_misplaced
+from zzol_relay.cli.context import Options
 from zzol_relay.cli.dashboard import dashboard
 from zzol_relay.cli.database_restored import database_restored
 from zzol_relay.cli.dead_letters import app as dead_letters
@@ -163,8 +163,6 @@ def configure(
     }
     given = {name: value for name, value in options.items() if value is not None}
     file = read_file(config)
-    if context.invoked_subcommand != "serve":
-        warn_of_misplaced(file)
     # serve and loadtest also need keys, but reload the settings themselves to include their own key options.
     needs_keys = context.invoked_subcommand in ("dashboard", "settings")
     loaded = load_settings(file, given, needs_keys=needs_keys)

@@ -10,7 +10,7 @@ import typer
 from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.failures import Exit
-from zzol_relay.cli.filters import InGroup, Limit, OfChannel, OfConsumer, OfType, WithError, warn_if_error_is_empty
+from zzol_relay.cli.filters import InGroup, Limit, OfChannel, OfConsumer, OfType, WithError, refuse_empty_consumer
 from zzol_relay.cli.output import MAX_GROUPS, print_groups, print_json, print_note, print_table
 from zzol_relay.cli.replay_wait import ReplayWaiter, Wait
 from zzol_relay.dead_letters.filters import DeadLetterFilter
@@ -88,9 +88,8 @@ def move(
     wait: Wait = None,
 ) -> None:
     """Retry or discard events, selected by row number or by filter."""
-    warn_if_error_is_empty(error)
-    if consumer == "" and context.info_name == "discard":
-        print_note("--consumer is empty, so it selects the events that failed to publish")
+    if context.info_name == "discard":
+        refuse_empty_consumer(consumer)
     row_filter = DeadLetterFilter(consumer=consumer, channel=channel, type=type, error=error, group=group)
     if every == bool(ids) or (ids and row_filter.given()):
         raise typer.BadParameter("give either numbers, or --all with any filters")

@@ -11,7 +11,7 @@ import msgspec
 import typer
 
 from zzol_relay.base.config.settings import ENV_PREFIX, SECRETS, Settings, server_variables, value_sources
-from zzol_relay.base.config.settings_file import SERVER_KEYS, require_variables, without_misplaced
+from zzol_relay.base.config.settings_file import SERVER_KEYS, require_variables
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.reporting.masking import mask_value
 from zzol_relay.cli import logs
@@ -72,7 +72,7 @@ def _server_settings(file: Mapping[str, Any]) -> dict[str, SourcedValue]:
     from zzol_relay.server.config import load_config
 
     variables = server_variables(os.environ)
-    values = without_misplaced(file) | variables
+    values = {**file, **variables}
     require_variables([values.get(name) for name in (*_PLAIN, "streams", "limits")])
     if isinstance(values.get("webhooks"), dict):
         values["webhooks"] = {name: table for name, table in values["webhooks"].items() if table}

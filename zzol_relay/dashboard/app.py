@@ -130,14 +130,9 @@ def make_dashboard(
 
 
 def _hidden_patterns(hidden_types: Collection[str]) -> tuple[str, ...]:
-    if not isinstance(hidden_types, str) or not hidden_types:
-        return tuple(hidden_types)
-    _log.warning(
-        "hidden_types is a string instead of a list; if it contains *, the data of every event type is hidden",
-        extra={"fix": f"write hidden_types=[{hidden_types!r}]"},
-    )
-    # Each character is a pattern too, because a deployment may rely on the * in "payment.*" hiding every type.
-    return (hidden_types, *hidden_types)
+    if isinstance(hidden_types, str):
+        raise ConfigurationError(f"hidden_types must be a list; write hidden_types=[{hidden_types!r}]")
+    return tuple(hidden_types)
 
 
 def _refusal_response(refusal: HTTPException) -> Response:

@@ -15,7 +15,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
 from zzol_relay.base.background.thread_pool import ThreadPool
-from zzol_relay.base.config.parsing.key_forms import key_forms
+from zzol_relay.base.config.parsing.key_forms import checked_key
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.dashboard.rate_limit import LoginLimiter, network_of
 
@@ -98,9 +98,8 @@ class Access:
                 raise ConfigurationError(f"dashboard {name} has fewer than {_MIN_LENGTHS[name]} characters")
         if len(set(given.values())) < len(given):
             raise ConfigurationError("the dashboard's passwords and token must differ from each other")
-        for name in given:
-            # Trigger any warning about stray quotes or whitespace now, rather than at the first login.
-            _secret_variants(self, name)
+        for name, value in given.items():
+            checked_key(f"dashboard_{name}", value)
 
     @property
     def has_login(self) -> bool:
@@ -110,14 +109,8 @@ class Access:
     def role_of(self, password: str) -> Role | None:
         """Return the role that a password or token grants, or None. Secrets are compared in constant time."""
         roles: dict[str, Role] = {"readonly_password": "readonly", "token": "admin", "password": "admin"}
-        found = [
-            (number, role == "admin", role)
-            for name, role in roles.items()
-            for number, form in enumerate(_secret_variants(self, name))
-            if _same(form, password)
-        ]
-        # One secret's cleaned-up variant may equal another secret. Prefer a literal match, then the weaker role.
-        return min(found)[2] if found else None
+        found = [role for name, role in roles.items() if _same(getattr(self, name), password)]
+        return found[0] if found else None
 
 
 class Sessions:
@@ -163,8 +156,7 @@ class Sessions:
     def has_token(self, request: Request) -> bool:
         """Return whether the request has the token. Ignore other ``Authorization`` values, which a proxy may set."""
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
-        known = any(_same(form, token) for form in _secret_variants(self.access, "token"))
-        return scheme.lower() == "bearer" and known and self.access.role_of(token) == "admin"
+        return scheme.lower() == "bearer" and _same(self.access.token, token)
 
     async def login_delay(self, request: Request) -> float | None:
         """Seconds to wait before the password of this request is checked, or None to refuse the attempt.
@@ -218,12 +210,6 @@ class Sessions:
 def client_of(request: Request) -> str:
     """The client's address. Behind a proxy, the server must be set up to read it from the proxy's headers."""
     return request.client.host if request.client is not None else ""
-
-
-def _secret_variants(access: Access, name: str) -> tuple[str, ...]:
-    """Return the accepted variants (literal and cleaned-up) of ``password``, ``readonly_password`` or ``token``."""
-    secret: str = getattr(access, name)
-    return key_forms(f"dashboard_{name}", secret, shortest=_MIN_LENGTHS[name], is_password=name != "token")
 
 
 def _same(secret: str, given: str) -> bool:

@@ -18,7 +18,8 @@ class DeadLetterFilter:
     An empty filter selects everything. A dead letter's age is measured from its final failure, a retry's from its first
     failure, and an undone event's from its discovery. Undone events have no error to filter by.
 
-    Raises ``InvalidEventError`` for an invalid channel, and ``ConfigurationError`` for an invalid age.
+    Raises ``InvalidEventError`` for an invalid channel, and ``ConfigurationError`` for an invalid age or an empty
+    ``error``.
 
     Attributes:
         channel: A single channel (``room:ABCD``) or a whole stream (``room``).
@@ -43,6 +44,8 @@ class DeadLetterFilter:
     def __post_init__(self) -> None:
         if self.channel is not None:
             validate_channel(self.channel)
+        if self.error is not None and not self.error.strip():
+            raise ConfigurationError("the error filter is empty, so it would match everything; leave it out")
         for name in ("type", "consumer"):
             if not (getattr(self, name) or "").isascii():
                 raise ConfigurationError(f"the {name} filter must contain only ASCII characters")

@@ -22,13 +22,10 @@ from sqlalchemy.pool import NullPool
 
 from zzol_relay.base.config.parsing.values import as_strings
 from zzol_relay.base.database import sqlalchemy_versions
-from zzol_relay.base.errors import EmbeddedServiceError
-from zzol_relay.base.log import get_logger
+from zzol_relay.base.errors import ConfigurationError, EmbeddedServiceError
 from zzol_relay.embedded.files import contents_of, delete, foreign_error, redis_file_names, text_of
 from zzol_relay.embedded.process import HOST, find_program, output_of, tail
 from zzol_relay.embedded.server import Server
-
-_log = get_logger("zzol_relay")
 
 Kind = Literal["mariadb", "mysql"]
 
@@ -354,7 +351,7 @@ def start_database(
     name = str(preferred).lower()
     kinds = [kind for kind in servers if preferred is None or kind == name]
     if not kinds and name != "sqlite":
-        _log.warning("unknown database, so SQLite is used; pass mariadb, mysql or sqlite", extra={"preferred": name})
+        raise ConfigurationError(f"the database {preferred!r} is not known; pass mariadb, mysql or sqlite")
     reasons = []
     for kind in kinds:
         try:

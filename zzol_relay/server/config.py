@@ -9,7 +9,7 @@ from typing import Annotated, Any, get_type_hints
 import msgspec
 from msgspec import Meta
 
-from zzol_relay.base.config.parsing.key_forms import key_forms, unwrapped
+from zzol_relay.base.config.parsing.key_forms import checked_key, unwrapped
 from zzol_relay.base.config.parsing.placeholders import refuse_placeholder
 from zzol_relay.base.config.parsing.values import read, read_limit
 from zzol_relay.base.config.settings import Settings, Stream
@@ -191,21 +191,16 @@ def tokens_of(settings: Settings, *, dev: bool = False) -> Tokens:
 
 def _padded(keys: Mapping[str, bytes]) -> dict[str, bytes]:
     """Pad short secrets so that ``--dev`` accepts them. HMAC zero-pads keys anyway, so signatures don't change."""
-    return {
-        name + "_cleaned" * number: form.ljust(64, b"\0")
-        for name, key in keys.items()
-        for number, form in enumerate(key_forms(name, key))
-    }
+    return {name: checked_key(name, key).ljust(64, b"\0") for name, key in keys.items()}
 
 
 def api_keys(settings: Settings, *, dev: bool = False) -> list[str]:
     """Return the accepted HTTP API keys. If there are none, the API rejects every call."""
     keys = {"api_key": settings.api_key, "second_api_key": settings.second_api_key}
-    shortest = 1 if dev else _MIN_API_KEY_CHARS
-    # Measure the stripped key: header values can't have surrounding whitespace, so only that form can match.
-    if any(key and len(key.strip()) < shortest for key in keys.values()):
+    given = [checked_key(name, key) for name, key in keys.items() if key]
+    if not dev and any(len(key) < _MIN_API_KEY_CHARS for key in given):
         raise ConfigurationError(f"an API key needs at least {_MIN_API_KEY_CHARS} characters; {_GENERATE_KEY_HINT}")
-    return [form for name, key in keys.items() for form in key_forms(name, key, shortest=shortest)]
+    return given
 
 
 def has_dashboard(settings: Settings) -> bool:

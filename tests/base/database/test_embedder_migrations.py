@@ -21,8 +21,7 @@ from tests.support.cli import run_cli
 from tests.support.outbox import column, execute
 from tests.support.pages import Page
 from tests.support.ports import NOBODY
-from tests.support.private_fields import warnings_with
-from zzol_relay import SchemaError, migrations
+from zzol_relay import ConfigurationError, SchemaError, migrations
 from zzol_relay.base.database import migrate
 
 MODELS = """
@@ -201,15 +200,11 @@ def test_the_sql_after_a_revision(sqlite_url):
 
 
 @pytest.mark.parametrize("function", ["migrate", "upgrade", "include_name", "pending_revisions", "migration_sql"])
-def test_an_option_that_settings_override_is_reported(function, tmp_path, caplog):
+def test_an_option_that_settings_override_is_refused(function, tmp_path):
     url = f"sqlite:///{tmp_path}/game.db"
     operations = Operations(MigrationContext.configure(url=url, opts={"as_sql": True, "output_buffer": io.StringIO()}))
     first = {"upgrade": operations, "include_name": None}.get(function, url)
     call = getattr(migrations, function)
     call(first, settings=settings(), table_prefix=settings().table_prefix)
-    assert not warnings_with("ignored", caplog)
-    call(first, settings=settings(), table_prefix="shop_", redis_url="redis://:secret@127.0.0.1")
-    (warning,) = warnings_with("ignored", caplog)
-    assert "table_prefix" in warning
-    assert "redis_url" in warning
-    assert "secret" not in warning
+    with pytest.raises(ConfigurationError, match=r"move table_prefix, redis_url into settings$"):
+        call(first, settings=settings(), table_prefix="shop_", redis_url="redis://:secret@127.0.0.1")

@@ -22,7 +22,6 @@ STRICT = [
     "tls=skip-verify",
     "ssl=true",
     "ssl_ca={ca}",
-    "ssl_ca={ca}&ssl_verify_cert=false",
     "ssl_verify_cert=true",
     "ssl_mode=PREFERRED&ssl_verify_cert=true",
     "ssl_mode=PREFERRED&ssl_verify_identity=true",

@@ -74,7 +74,7 @@ def test_each_spelling_of_tls_encrypts(tls_server, authority, driver):
         "ssl-mode=PREFERRED", "ssl_disabled=false",
     ):  # fmt: skip
         assert encrypted(url_of(tls_server, query, f"mysql+{driver}")), query
-    for query in ("ssl=false", "ssl-mode=DISABLED", f"ssl_disabled=true&ssl_ca={ca}"):
+    for query in ("ssl=false", "ssl-mode=DISABLED", "ssl_disabled=true", "useSSL=false&verifyServerCertificate=false"):
         assert not encrypted(url_of(tls_server, query, f"mysql+{driver}")), query
 
 
@@ -160,21 +160,21 @@ async def test_the_engines_of_the_manual(tls_server, authority, driver):
 def test_engines_that_pymysql_would_misread(tls_server, authority):
     assert encrypted(create_async_engine(url_of(tls_server, scheme="mysql+asyncmy"), connect_args={"ssl": True}))
     assert encrypted(create_async_engine(url_of(tls_server, "ssl=true", "mysql+asyncmy")))
-    assert encrypted(create_engine(url_of(tls_server, f"ssl_ca={authority.ca}&ssl_disabled=false")))
+    with pytest.raises(ConfigurationError, match="turns TLS off even for ssl_disabled=false"):
+        encrypted(create_engine(url_of(tls_server, f"ssl_ca={authority.ca}&ssl_disabled=false")))
     assert encrypted(url_of(tls_server, "ssl_disabled=false"))
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("password", ["Sale50%Dec", "100%", "비밀번호", "café", "a/b#c?d"])
+@pytest.mark.parametrize("password", ["100%", "비밀번호", "café", "a/b#c?d"])
 def test_passwords_as_they_are(tls_server, password):
     assert encrypted(new_user(tls_server, password) + "?ssl=true")
 
 
 @pytest.mark.extended
-def test_the_command_line_takes_the_url_of_another_tool_and_says_what_it_ignores(tls_server, caplog):
-    url = url_of(tls_server, "connection_limit=5&encoding=utf8mb4&connect_timeout=10s&parseTime=true", "mysql2")
+def test_the_command_line_takes_the_url_of_another_tool(tls_server):
+    url = url_of(tls_server, "encoding=utf8mb4&connect_timeout=10s", "mysql2")
     assert not encrypted(f"{url}&ssl=0")
-    assert "connection_limit has no effect; set database_pool" in caplog.text
     assert run_cli("migrate", ZZOL_DATABASE_URL=f'"{url}"\r').code == 0
     assert "CREATE TABLE" in migration_sql(url)
 
@@ -202,13 +202,6 @@ def test_handlers_keep_their_variants_for_mariadb(database_url, relay_tables, ma
         assert found.get(timeout=60) is True
 
 
-def test_options_that_would_be_misread_do_not_reach_the_driver(caplog):
-    """PyMySQL takes "false" for true, and JDBC counts milliseconds."""
-    database = Database("mysql+pymysql://127.0.0.1/d?autocommit=false&connectTimeout=5000&useUnicode=no", Settings())
-    assert database.url.query == {}
-    assert caplog.text.count("has no effect") == 3
-
-
 @pytest.mark.parametrize(
     ("url", "said"),
     [
@@ -221,6 +214,13 @@ def test_options_that_would_be_misread_do_not_reach_the_driver(caplog):
         (f"mysql://u:hunter2@127.0.0.1/d?ssl_ca={__file__}", "must be PEM"),
         ("mysql://u:hunter2@127.0.0.1/d?charset=klingon", "write utf8mb4"),
         ("mysql://u:hunter2@127.0.0.1/d?connect_timeout=soon", "not a duration"),
+        ("mysql://u:hunter2@127.0.0.1/d?connectTimeout=5000", "set database_timeout"),
+        ("mysql://u:hunter2@127.0.0.1/d?connection_limit=5", "set database_pool"),
+        ("mysql://u:hunter2@127.0.0.1/d?autocommit=false", "'autocommit' is unknown"),
+        ("mysql://u:hunter2@127.0.0.1/d?ssl_ca=", "has no value"),
+        (f"mysql://u:hunter2@127.0.0.1/d?ssl_disabled=true&ssl_ca={__file__}", "remove one"),
+        (f"mysql://u:hunter2@127.0.0.1/d?tls=skip-verify&ssl_ca={__file__}", "remove one"),
+        ("mysql://u:hunter2%Dec@127.0.0.1/d", "%25"),
         ("mysql://u:hunter2@127.0.0.1:99999/d", "65535"),
         ("mysql://u:p@hunter2@127.0.0.1/d", "%40"),
         ("u:hunter2@tcp(127.0.0.1:3306)/d", "write mysql://"),

@@ -9,7 +9,6 @@ import redis
 
 from loadtest.harness.sentinel import SentinelServer
 from zzol_relay import BrokerUnavailableError, ConfigurationError, Relay
-from zzol_relay.base.config.parsing.urls import warn
 from zzol_relay.base.redis.connections.async_client import AsyncClient
 from zzol_relay.base.redis.connections.sync_client import OpenConnections, connect
 from zzol_relay.embedded import RedisServer, free_port
@@ -94,42 +93,30 @@ def test_a_sentinel_with_the_password_of_the_primary():
     [
         "redis://:{password}@{address}/3?ssl=true&{ca}",
         '"VALKEYS://default:{password}@{address}/3/?{ca}&ssl_min_version=TLSv1.2"\r',
-        "rediss://{address}?database=3&password={password}&ssl_cert_reqs=CERT_NONE&protocol=3&decode_responses=false",
+        "rediss://{address}?database=3&password={password}&ssl_cert_reqs=CERT_NONE",
     ],
 )
 def test_spellings_of_one_server(url, watched, authority):
-    url = url.format(password=PASSWORD, address=f"127.0.0.1:{watched[0]}", ca=f"ssl_ca_certs={authority.ca}")
+    url = url.format(password=quote(PASSWORD), address=f"127.0.0.1:{watched[0]}", ca=f"ssl_ca_certs={authority.ca}")
     assert [each["db"] for each in who(url)] == ["3", "3"]
 
 
 @pytest.mark.extended
-def test_an_option_counts_for_every_connection_or_is_reported(redis_server, caplog):
-    found = who(f"{redis_server.url}?client_name=game&family=0&socketTimeout=5000&health_check_interval=7")
+def test_the_clients_name_counts_for_every_connection(redis_server):
+    found = who(f"{redis_server.url}?client_name=game&health_check_interval=7")
     assert [each["name"] for each in found] == ["game", "game"]
-    assert "socketTimeout has no effect" in caplog.text
-    assert "family has no effect" in caplog.text
-    assert "health_check_interval has no effect on the connections for asyncio" in caplog.text
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("end", "db", "said"),
-    [
-        ("/main", "0", "not a number, so it counts as 0"),
-        ("/db1", "0", "not a number, so it counts as 0"),
-        ("/1/cache", "0", "not a number, so it counts as 0"),
-        ("/1/2", "12", "not a number, so it counts as 12"),
-        ("/main?db=3", "3", "not a number, so it has no effect"),
-        ("?db=3&db=4", "3", "the first one is used"),
-    ],
+    ("end", "db"), [("/main", 0), ("/db1", 0), ("/1/cache", 0), ("/1/2", 12), ("/main?db=3", 3), ("/1?db=2", 2)]
 )
-def test_an_odd_database_is_the_one_that_redis_py_chooses(redis_server, caplog, end, db, said):
-    warn.cache_clear()
+def test_an_odd_database_is_refused_with_the_number_that_holds_the_data(redis_server, end, db):
     url = f"redis://127.0.0.1:{redis_server.port}{end}"
     with redis.Redis.from_url(url) as client:
-        assert str(client.client_info()["db"]) == db
-    assert [each["db"] for each in who(url)] == [db, db]
-    assert said in caplog.text
+        assert client.client_info()["db"] == db
+    with pytest.raises(ConfigurationError, match=f"write only /{db} to keep"):
+        who(url)
 
 
 def test_a_unix_socket(tmp_path_factory):
@@ -157,6 +144,15 @@ def test_a_unix_socket(tmp_path_factory):
         ("redis://:hunter2@127.0.0.1:99999", "port is not valid"),
         ("127.0.0.1:6380,password=hunter2,ssl=True", "use redis://"),
         ("unix://run/redis.sock", "three slashes"),
+        ("redis://:hunter2@127.0.0.1?db=3&db=4", "remove the second"),
+        ("redis://:hunter2@127.0.0.1?socket_timeout=5", "set redis_timeout"),
+        ("redis://:hunter2@127.0.0.1?decode_responses=true", "unknown here"),
+        ("sentinel://:hunter2@127.0.0.1/main?xyzzy=1", "unknown here"),
+        ("sentinel://:hunter2@127.0.0.1/main/1?db=2", "write only /1 to keep"),
+        ("redis://:hunter2@127.0.0.1/0#1", "%23"),
+        ("redis://:hunter2%Dec@127.0.0.1", "%25"),
+        ("redis://hunter2@127.0.0.1", "a user or a password"),
+        ("redis://:hunter2@127.0.0.1?password=other", "remove the option"),
     ],
 )
 def test_mistakes_are_named_before_anything_connects(url, said, sqlite_url):

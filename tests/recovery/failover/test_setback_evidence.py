@@ -126,9 +126,9 @@ def test_no_combination_of_retentions_looks_like_a_fault(
     stream_retention, sequence_ttl, retention, engine, make_relay, redis_client
 ):
     """Rows, entries and memories end in each possible order, while no worker runs."""
-    streams = [Stream(name="room", retention=stream_retention)]
+    streams = [Stream(name="room", retention=f"{stream_retention}s")]
     times = {"dedup_window": 60, "claim_lease": 20, "poller_delay": 20, "sequence_ttl": sequence_ttl}
-    times["retention"] = retention
+    times["retention"] = f"{retention}s"
     worker = make_relay(engine, streams, **times, **BY_HAND)
     settle(worker, engine)
     before = shard_epoch(redis_client)

@@ -213,7 +213,7 @@ def overtake(here, send):
 
 @pytest.mark.extended
 async def test_a_blocked_projection_takes_trimmed_events_from_the_outbox(deploy, start):
-    here = deploy(Stream(name="room", retention=1))
+    here = deploy(Stream(name="room", retention="1s"))
     one = await start(process(here))
     here.publish("A")
     await one.has(1)

@@ -13,7 +13,6 @@ import re
 import reprlib
 import zoneinfo
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, get_type_hints
@@ -22,7 +21,7 @@ import msgspec
 from msgspec import Meta
 
 from zzol_relay.base.config.parsing.key_forms import unwrapped
-from zzol_relay.base.config.parsing.values import read, suggestion, text_of
+from zzol_relay.base.config.parsing.values import read, suggestion
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting.masking import mask_value
@@ -53,6 +52,9 @@ DEFAULT_STREAM_RETENTION = float(10 * 60)
 MAX_RETENTION_SECONDS = 1000 * 365 * 24 * 3600.0
 """Stands in for an infinite retention period, which JSON and date arithmetic can't represent."""
 
+STORED_NAMES = frozenset({"table_prefix", "schema", "key_prefix", "source", "consumer_name"})
+"""Settings under whose exact values data may be stored, so a doubtful spelling is neither refused nor corrected."""
+
 _SERVER_VARIABLES = frozenset({"host", "port", "probe_port", "origins", "presence"})
 """Variables used only by ``zzol-relay serve``. Other processes tolerate them, as they may share its environment."""
 
@@ -66,7 +68,7 @@ _NAME = "letters, digits, dots, _ and -"
 Seconds = Annotated[float, Meta(gt=0, extra={"unit": "s"})]
 SecondsOrZero = Annotated[float, Meta(ge=0, extra={"unit": "s"})]
 TableRetention = Annotated[float, Meta(gt=0, extra={"unit": "s", "needs_unit_below": 86400, "unlimited": True})]
-StreamRetention = Annotated[float, Meta(ge=0, extra={"unit": "s", "needs_unit_below": 60, "unlimited": True})]
+StreamRetention = Annotated[float, Meta(ge=0, extra={"unit": "s", "unlimited": True})]
 Count = Annotated[int, Meta(gt=0)]
 Bytes = Annotated[int, Meta(gt=0, extra={"unit": "bytes"})]
 Secret = Annotated[str, Meta(extra={"secret": True})]
@@ -147,8 +149,8 @@ class Stream(_Named, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         for name, kind in _type_hints(type(self)).items():
             given = getattr(self, name)
-            # Don't warn about a missing unit for floats: copying a stream declared with "30s" passes in 30.0.
-            value = read(f"stream {self.name!r}: {name}", given, kind, warn=type(given) is not float)
+            # A float needs no unit, because copying a stream declared with "30s" passes in 30.0.
+            value = read(f"stream {self.name!r}: {name}", given, kind, is_seconds=type(given) is float)
             # Leave a number of seconds as it is, because the default retention is recognized by identity.
             is_seconds = isinstance(value, float) and isinstance(given, int | float)
             if not is_seconds:
@@ -415,12 +417,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                 and value is not UNSET_DEFAULTS.get(name)
             ):
                 msgspec.structs.force_setattr(self, name, read(name, value, kind))
-            elif value == math.inf:
+            elif value == math.inf or (type(value) is int and value > 0 and name.endswith("retention")):
+                # The constructor doesn't check a number's range, only that it is finite and needs no unit.
                 read(name, value, kind)
-            elif isinstance(value, int) and name.endswith("retention"):
-                # Call read() only for its missing-unit warning. The constructor doesn't check a number's range.
-                with suppress(ConfigurationError):
-                    read(name, value, kind)
             if kind == TableRetention and getattr(self, name) == math.inf:
                 msgspec.structs.force_setattr(self, name, MAX_RETENTION_SECONDS)
         if self.dedup_window <= self.poller_delay + self.claim_lease:
@@ -464,18 +463,16 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         known = frozenset(cls.__struct_fields__)
         given: dict[str, tuple[str, Any]] = {}
         for name, variable, value in _relay_variables(os.environ if environ is None else environ):
-            if name in given:
-                _log.warning(
-                    "two environment variables set the same setting, so one of them is ignored",
-                    extra={"used": variable, "ignored": given[name][0]},
-                )
-            given[name] = (f"{name} ({variable})", _value(name, variable, value))
+            written = _value(name, variable, value)
+            if name in given and given[name][1] != written and name not in arguments:
+                raise ConfigurationError(f"{given[name][0]} is also set by {variable}; unset one of the variables")
+            given[name] = (f"{name} ({variable})", written)
         for name, argument in arguments.items():
             _check_name(name, known, name)
             given[name] = (name, argument)
         kinds = _type_hints(cls)
         values = {name: read(*given[name], kinds[name]) for name in given if name in known}
-        for name in values.keys() & {"table_prefix", "schema", "key_prefix", "source", "consumer_name"}:
+        for name in values.keys() & STORED_NAMES:
             # Warn about stray characters but don't strip them: existing data may be stored under this exact name.
             if values[name] and values[name] != unwrapped(values[name]):
                 _log.warning(
@@ -504,7 +501,19 @@ def value_sources(environ: Mapping[str, str], given: Iterable[str] = ()) -> dict
 
 def server_variables(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the ``zzol-relay serve`` variables that aren't settings, keyed like ``port`` for ``ZZOL_PORT``."""
-    return {name: _value(name, *rest) for name, *rest in _relay_variables(environ) if name in _SERVER_VARIABLES}
+    found = {name: _value(name, *rest) for name, *rest in _relay_variables(environ) if name in _SERVER_VARIABLES}
+    if "host" in found and not unwrapped(found["host"]):
+        raise ConfigurationError("ZZOL_HOST is empty; unset it, or write '*' to listen on every address")
+    return found
+
+
+def empty_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    """Map the name of each setting that the environment sets to an empty value to its variable."""
+    return {
+        name: variable
+        for name, variable, value in _relay_variables(environ)
+        if not unwrapped(_value(name, variable, value))
+    }
 
 
 @functools.cache
@@ -557,9 +566,9 @@ def _value(name: str, variable: str, value: str) -> str:
         return value
     path = value if os.path.exists(value) else unwrapped(value)
     try:
-        return text_of(Path(path).read_bytes()).strip()
+        return Path(path).read_text("utf-8" if name in STORED_NAMES else "utf-8-sig").strip()
     except (OSError, UnicodeDecodeError) as error:
-        reason = getattr(error, "strerror", "it is not UTF-8")
+        reason = getattr(error, "strerror", "it is not UTF-8; save it as UTF-8")
         raise ConfigurationError(f"{variable}: cannot read {mask_value(path)}: {reason}") from None
 
 

@@ -8,15 +8,14 @@ from __future__ import annotations
 import os
 import re
 import tomllib
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
 from zzol_relay.base.config.parsing.ambiguous_numbers import toml_float
-from zzol_relay.base.config.parsing.foreign_files import describe_foreign_file
 from zzol_relay.base.config.parsing.placeholders import fill
-from zzol_relay.base.config.parsing.values import suggestion, text_of
-from zzol_relay.base.config.settings import SECRETS, Settings, value_sources
+from zzol_relay.base.config.parsing.values import suggestion
+from zzol_relay.base.config.settings import SECRETS, STORED_NAMES, Settings, empty_variables, value_sources
 from zzol_relay.base.errors import ConfigurationError
 
 SERVER_KEYS = (
@@ -61,15 +60,7 @@ def read_file(path: Path | None) -> dict[str, Any]:
     """
     if path is None:
         return {}
-    text = _read(path).removeprefix("\ufeff")
-    try:
-        written = _parse(path, text)
-    except ConfigurationError:
-        description = describe_foreign_file(text)
-        if description is None:
-            raise
-        raise ConfigurationError(f"{path} is {description}") from None
-    values: dict[str, Any] = _filled(str(path), written)
+    values: dict[str, Any] = _filled(str(path), _parse(path, _read(path)))
     _read_named_files(path, values, _FROM_FILES)
     for table in values["webhooks"].values() if isinstance(values.get("webhooks"), dict) else ():
         if isinstance(table, dict):
@@ -90,14 +81,15 @@ def load_settings(file: Mapping[str, Any], options: Mapping[str, Any], *, needs_
             if isinstance(from_file[name], _Unfilled):
                 del from_file[name]
     require_variables(from_file)
-    settings = Settings.load(**from_file, **options)
-    for name in ("token_audience", "token_issuer"):
-        if needs_keys and file.get(name) and not getattr(settings, name):
+    for name, variable in empty_variables(os.environ).items():
+        is_used = name not in options and (needs_keys or name not in _AUTH_SETTINGS)
+        # Compose writes an empty value for a variable that is unset, which could turn off a check of the file's.
+        if is_used and file.get(name) and name not in STORED_NAMES:
             raise ConfigurationError(
-                f"ZZOL_{name.upper()} is empty, which would turn off the token check that {name} sets in the"
-                " configuration file; unset the variable, or remove the setting from the file"
+                f"{variable} is empty, but the configuration file sets {name}; unset the variable to use the file's"
+                " value, or remove the value from the file"
             )
-    return settings
+    return Settings.load(**from_file, **options)
 
 
 def require_variables(values: object) -> None:
@@ -124,39 +116,22 @@ def check_names(where: str, names: Collection[str], known: Collection[str]) -> N
         raise ConfigurationError(f"{where}: {name!r} is unknown{hint or '; zzol-relay settings lists the settings'}")
 
 
-def misplaced(file: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a warning for each top-level setting that appears inside a table.
-
-    This is an easy mistake to make: a line appended to a TOML file becomes part of the last table.
-    """
-    for name, value in file.items():
-        if isinstance(value, dict):
-            yield from _misplaced_in((name,), value)
-
-
-def without_misplaced(table: Mapping[str, Any], path: tuple[str, ...] = ()) -> dict[str, Any]:
-    """Return the file's values, excluding those that ``misplaced`` warns about."""
-    kept: dict[str, Any] = {}
-    for name, value in table.items():
-        if isinstance(value, dict):
-            kept[name] = without_misplaced(value, (*path, name))
-        elif not path or not _is_misplaced(path, name):
-            kept[name] = value
-    return kept
-
-
 def _is_misplaced(path: tuple[str, ...], name: str) -> bool:
     is_stream_or_webhook = len(path) == 2
     own_names = _ALSO_IN_TABLES.get(path[0], ()) if is_stream_or_webhook else ()
     return name in _TOP_LEVEL_KEYS and name not in own_names
 
 
-def _misplaced_in(path: tuple[str, ...], table: Mapping[str, Any]) -> Iterator[str]:
+def _refuse_misplaced(path: tuple[str, ...], table: Mapping[str, Any]) -> None:
+    """Raise ``ConfigurationError`` for a top-level setting inside a table.
+
+    This is an easy mistake to make: a line appended to a TOML file becomes part of the last table.
+    """
     for name, value in table.items():
         if isinstance(value, dict):
-            yield from _misplaced_in((*path, name), value)
-        elif _is_misplaced(path, name):
-            yield f"a setting in [{'.'.join(path)}] is ignored: {_move_up(name)}"
+            _refuse_misplaced((*path, name), value)
+        elif path and _is_misplaced(path, name):
+            raise ConfigurationError(f"[{'.'.join(path)}]: {_move_up(name)}")
 
 
 def _move_up(name: str) -> str:
@@ -169,6 +144,7 @@ def _parse(path: Path, text: str) -> dict[str, Any]:
     except tomllib.TOMLDecodeError as error:
         raise ConfigurationError(f"{path} is not TOML: {error}{_toml_hint(str(error), text)}") from None
     check_names(str(path), values, _TOP_LEVEL_KEYS)
+    _refuse_misplaced((), values)
     return values
 
 
@@ -209,11 +185,12 @@ def _toml_hint(error: str, text: str) -> str:
         return "; the name is there twice, or it is a setting that belongs above the first [table]"
     if "Unescaped" in error or "hex value" in error:
         return "; put text with a backslash in single quotes"
-    return "; write NAME = VALUE" if re.match("Expected '='|Invalid statement", error) else ""
+    return "; --config takes TOML, so write NAME = VALUE" if re.match("Expected '='|Invalid statement", error) else ""
 
 
 def _read(path: Path) -> str:
     try:
-        return text_of(path.read_bytes())
+        return path.read_text("utf-8-sig")
     except (OSError, UnicodeDecodeError) as error:
-        raise ConfigurationError(f"cannot read {path}: {getattr(error, 'strerror', 'it is not UTF-8')}") from None
+        reason = getattr(error, "strerror", "it is not UTF-8; save it as UTF-8")
+        raise ConfigurationError(f"cannot read {path}: {reason}") from None

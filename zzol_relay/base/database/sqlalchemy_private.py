@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Dialect, Engine
+from sqlalchemy.engine.default import DefaultDialect
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, QueuePool
 
-from zzol_relay.base.private_access import is_original, require, unsupported
+from zzol_relay.base.private_access import is_mock, is_original, require, unsupported
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import InstanceState, Session, SessionTransaction
@@ -22,16 +23,36 @@ _LIBRARY = "SQLAlchemy"
 
 def check_sqlalchemy() -> None:
     """Fail early with ``ConfigurationError`` if SQLAlchemy lacks a private attribute that transactions will need."""
-    from sqlalchemy.orm import ClassManager
+    from sqlalchemy.orm import ClassManager, InstanceState, SessionTransaction
     from sqlalchemy.orm.session import Session
 
     if is_original("sqlalchemy", Session):
         _check_session(Session)
+    _check_attributes(SessionTransaction, "_new", "_dirty", "_deleted", "_key_switches")
+    _check_attributes(InstanceState, "_expire")
+    _check_attributes(Connection, "_execution_options")
+    _check_attributes(QueuePool, "_max_overflow")
+    _check_attributes(DefaultDialect, "_on_connect_isolation_level")
     # Payload serialization needs _sa_instance_state to detect ORM objects and apply their models' masking.
     if is_original("sqlalchemy", ClassManager) and getattr(ClassManager, "STATE_ATTR", None) != "_sa_instance_state":
         raise unsupported(_LIBRARY, "_sa_instance_state")
     for interface, name in ((PoolProxiedConnection, "_connection_record"), (ConnectionPoolEntry, "finalize_callback")):
         if is_original("sqlalchemy", interface) and not any(hasattr(each, name) for each in interface.__subclasses__()):
+            raise unsupported(_LIBRARY, name)
+
+
+@functools.cache
+def _check_attributes(cls: Any, *names: str) -> None:
+    """Check that the class defines each name, or that one of its methods uses it.
+
+    Inspecting an instance would be more direct, but creating one calls the application's event listeners.
+    """
+    if not is_original("sqlalchemy", cls):
+        return
+    methods = [inspect.unwrap(each) for each in vars(cls).values() if inspect.isfunction(each)]
+    used = {name for method in methods if inspect.isfunction(method) for name in method.__code__.co_names}
+    for name in names:
+        if name not in used and not hasattr(cls, name):
             raise unsupported(_LIBRARY, name)
 
 
@@ -73,16 +94,13 @@ def connect_arguments(engine: Engine) -> tuple[Sequence[Any], Mapping[str, Any]]
 
 
 def max_overflow(pool: QueuePool) -> int:
-    """Return the pool's overflow limit (negative if unlimited). If unknown, assume 0, which only shrinks our share."""
-    return getattr(pool, "_max_overflow", 0)
+    """Return the pool's overflow limit (negative if unlimited)."""
+    return 0 if is_mock(pool) else pool._max_overflow
 
 
 def level_of_engine(dialect: Dialect) -> str | None:
-    """Return the ``isolation_level`` passed to ``create_engine()``, or None if it's unset or can't be read.
-
-    Falling back to None only costs extra round trips.
-    """
-    return getattr(dialect, "_on_connect_isolation_level", None)
+    """Return the ``isolation_level`` passed to ``create_engine()``, or None if it's unset."""
+    return dialect._on_connect_isolation_level
 
 
 def call_at_checkin(connection: Connection, callback: Callable[[Any], object]) -> None:
@@ -94,14 +112,9 @@ def call_at_checkin(connection: Connection, callback: Callable[[Any], object]) -
 def replace_execution_options(connection: Connection, options: Mapping[str, Any]) -> None:
     """Give the connection back ``options``, an earlier result of ``get_execution_options()``.
 
-    The public API can't remove an option, so the fallback sets the others to None, which SQLAlchemy treats as unset.
+    The public API can't remove an option.
     """
-    if "_execution_options" in vars(connection):
-        vars(connection)["_execution_options"] = options
-        return
-    current = connection.get_execution_options()
-    changed = [name for name in {*current, *options} if current.get(name) is not options.get(name)]
-    connection.execution_options(**{name: options.get(name) for name in changed})
+    vars(connection)["_execution_options"] = options
 
 
 # Sessions
@@ -150,17 +163,13 @@ class FlushedStates(NamedTuple):
 
 
 def flushed_states(transaction: SessionTransaction) -> FlushedStates:
-    """Return the records that SQLAlchemy keeps for a rollback. If they can't be read, they appear empty."""
-    try:
-        return FlushedStates(transaction._new, transaction._dirty, transaction._deleted, transaction._key_switches)
-    except AttributeError:
-        return FlushedStates(WeakKeyDictionary(), WeakKeyDictionary(), WeakKeyDictionary(), WeakKeyDictionary())
+    """Return the records that SQLAlchemy keeps for a rollback."""
+    return FlushedStates(transaction._new, transaction._dirty, transaction._deleted, transaction._key_switches)
 
 
 def expire_detached(state: InstanceState[Any]) -> None:
-    """Expire an object that belongs to no session, if SQLAlchemy still allows that."""
-    if hasattr(state, "_expire"):
-        state._expire(state.dict, set())
+    """Expire an object that belongs to no session."""
+    state._expire(state.dict, set())
 
 
 def check_commit_preparation() -> None:

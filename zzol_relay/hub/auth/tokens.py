@@ -23,7 +23,7 @@ from typing import Any, NamedTuple, TypeVar
 import jwt
 import msgspec
 
-from zzol_relay.base.config.parsing.key_forms import key_forms
+from zzol_relay.base.config.parsing.key_forms import checked_key
 from zzol_relay.base.config.parsing.times import Duration, to_seconds, to_timestamp
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.pydantic_models import encode_model
@@ -217,8 +217,7 @@ class Tokens:
 
     Args:
         keys: Maps names of your choice to HMAC secrets of at least 32 bytes, or to RSA or EC public keys in PEM format.
-            If a secret has a line ending, a byte order mark or surrounding quotes, signatures made with or without
-            those characters are accepted. New tokens are signed with the secret exactly as given.
+            A secret must have no quotes, spaces or line break around it.
         audience: The required value of the ``aud`` claim. By default, a token that has this claim is refused.
         issuer: The required value of the ``iss`` claim. Not checked by default.
         leeway: The tolerated clock skew, in seconds.
@@ -254,7 +253,7 @@ class Tokens:
             raise AttributeError(
                 f"Tokens needs a dict of named keys, not {type(keys).__name__}: Tokens({{'2026-01': secret}})"
             )
-        self._keys = {name: _forms(name, key.encode() if isinstance(key, str) else key) for name, key in keys.items()}
+        self._keys = {name: _load(name, key.encode() if isinstance(key, str) else key) for name, key in keys.items()}
         self._audience = audience or None
         self._issuer = issuer or None
         self._leeway = to_seconds("leeway", leeway)
@@ -288,7 +287,7 @@ class Tokens:
         Raises:
             ConfigurationError: There is no secret to sign with, or ``allow`` or ``channels`` is a single string.
         """
-        name = next((name for name, forms in self._keys.items() if isinstance(forms[0].key, bytes)), None)
+        name = next((name for name, loaded in self._keys.items() if isinstance(loaded.key, bytes)), None)
         if name is None:
             raise ConfigurationError("public keys cannot sign tokens: add a secret, or sign them in your login service")
         for what, value in (("allow", allow), ("channels", channels)):
@@ -305,7 +304,7 @@ class Tokens:
             "channels": list(channels) or None,
         }
         given = {claim: value for claim, value in claims.items() if value is not None}
-        key = signing_key(self._keys[name][0].key)
+        key = signing_key(self._keys[name].key)
         return jwt.encode(given, key, "HS256", headers={"kid": name}, json_encoder=_ClaimsEncoder)
 
     def check(self, token: str | None) -> Grant:
@@ -355,11 +354,10 @@ class Tokens:
 
     def _verify(self, token: str) -> bytes:
         """Verify the token's signature and return its raw claims."""
-        for forms in self._keys.values():
-            for key, algorithms in forms:
-                with suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError, jwt.InvalidKeyError):
-                    bound_key = verifying_key(token, key, algorithms)
-                    return bytes(jwt.api_jws.decode(token, bound_key, algorithms))
+        for key, algorithms in self._keys.values():
+            with suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError, jwt.InvalidKeyError):
+                bound_key = verifying_key(token, key, algorithms)
+                return bytes(jwt.api_jws.decode(token, bound_key, algorithms))
         if self._key_set is None:
             raise _UnknownKeyError
         return self._verify_with_published_keys(token, self._key_set)
@@ -398,13 +396,9 @@ def _matches(claim: object, wanted: str | Collection[str]) -> bool:
     return any(each in given for each in accepted)
 
 
-def _forms(name: str, key: bytes) -> list[_Key]:
-    """Return the accepted variants of a key, starting with the key exactly as given."""
-    return [_load(name, form) for form in key_forms(name, key, shortest=_MIN_SECRET_BYTES) or (key,)]
-
-
 def _load(name: str, key: bytes) -> _Key:
     """Load a key with its allowed algorithms, so that a token cannot make a public key serve as an HMAC secret."""
+    key = checked_key(name, key)
     if b"-----BEGIN" not in key:
         if len(key) < _MIN_SECRET_BYTES:
             raise ConfigurationError(

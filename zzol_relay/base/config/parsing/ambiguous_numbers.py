@@ -1,24 +1,20 @@
-"""Warn about numbers that are valid but may not mean what the user intended.
+"""Refuse numbers that could mean two things, with an error that shows how to write each of them.
 
-Examples are ``6M`` (minutes, not months), ``20.000`` (twenty) and a retention period of 7 (seconds, not days). The
-value is never changed. The warning says how it was interpreted and how to write it unambiguously.
+Examples are ``6M`` (minutes or months), ``20.000`` (twenty or twenty thousand) and a retention period of 7 (seconds or
+days).
 """
 
 from __future__ import annotations
 
-import functools
 import re
 
 from zzol_relay.base.config.parsing.key_forms import unwrapped
-from zzol_relay.base.log import get_logger
-
-_log = get_logger("zzol_relay.settings")
+from zzol_relay.base.errors import ConfigurationError
 
 _THOUSANDS = re.compile(r"(?<![\d._])([1-9]\d{0,2})\.(\d{3})(?![\d._eE])")
 _MONTHS = re.compile(r"([\d.]+) *M")
 _CLOCK = re.compile(r"(\d+)\.(15|30|45) *h[a-z]*", re.IGNORECASE)
 _ONE_LETTER = re.compile(r"([\d.]+) *([kmg])", re.IGNORECASE)
-_UNITS = {"s": " seconds", "bytes": " bytes"}
 _HOUR_SECONDS = 3600
 
 
@@ -37,30 +33,24 @@ def toml_float(text: str) -> float:
     return number
 
 
-def warn_if_ambiguous(setting: str, value: object, number: float, unit: str) -> bool:
-    """Log a warning and return True if ``value`` is ambiguous.
+def refuse_ambiguous(value: object, unit: str = "") -> None:
+    """Raise ``ConfigurationError`` if ``value`` is ambiguous. ``unit`` is ``s``, ``bytes`` or empty.
 
-    ``value`` has already been parsed as ``number``, so it isn't a secret and is safe to log. ``unit`` is ``s``,
-    ``bytes`` or empty.
+    The error quotes ``value``, so call this only once it has been parsed as a number, and therefore isn't a secret.
     """
     written = value.written if isinstance(value, DottedNumber) else value
-    if not isinstance(written, str):
-        return False
-    written = unwrapped(written)
-    advice = _advice(written, unit)
-    if advice is not None:
-        _warn(setting, written, f"{number:.15g}{_UNITS.get(unit, '')}", advice)
-    return advice is not None
+    if isinstance(written, str) and (advice := _advice(unwrapped(written), unit)):
+        raise ConfigurationError(f"{unwrapped(written)!r} is ambiguous; write {advice}")
 
 
-def warn_of_missing_unit(setting: str, seconds: float, needs_unit_below: float) -> None:
-    """Warn if a retention period without a unit is so short that the user may have meant days.
+def refuse_missing_unit(seconds: float, needs_unit_below: float) -> None:
+    """Raise ``ConfigurationError`` if a retention period without a unit is so short that it may be meant as days.
 
     Zero and multiples of 3600 are clearly meant as seconds.
     """
     if 0 < seconds < needs_unit_below and seconds % _HOUR_SECONDS != 0:
         written = f"{seconds:.15g}"
-        _warn(setting, written, f"{written} seconds", f"{written}d for days, or {written}s for seconds")
+        raise ConfigurationError(f"{written} needs a unit; write '{written}d' for days, or '{written}s' for seconds")
 
 
 def _advice(written: str, unit: str) -> str | None:
@@ -78,12 +68,3 @@ def _advice(written: str, unit: str) -> str | None:
         size = found[1] + found[2].upper()
         return f"{size}iB for steps of 1024, or {size}B for steps of 1000"
     return None
-
-
-@functools.lru_cache(maxsize=1024)
-def _warn(setting: str, written: str, read_as: str, advice: str) -> None:
-    """Log the warning. The cache prevents repeats, since settings are parsed several times during startup."""
-    _log.warning(
-        "a value may not mean what you intend",
-        extra={"setting": setting, "written": written, "read_as": read_as, "write": advice},
-    )

@@ -6,22 +6,18 @@ strangers in.
 
 from __future__ import annotations
 
-import functools
 import re
 from collections.abc import Mapping
 
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.base.log import get_logger
-
-_log = get_logger("zzol_relay.settings")
 
 _EXPANDABLE = re.compile(r"(?P<escape>\$)?\$\{(?P<name>[A-Za-z_]\w*)(?::-(?P<default>[^{}]*))?\}", re.ASCII)
 """The syntax that we expand. A bare ``$NAME`` is left alone, because passwords can contain dollar signs."""
 
-_DEFINITE_FORMS = (
+_WHOLE_FORMS = (
     r"\$+\{.+\}",  # shells, Compose, Spring, GitHub Actions
     r"\$\([\w ./-]+\)",  # Kubernetes, make, a command of a shell
-    r"\$[A-Z][A-Z0-9]*(_[A-Z0-9]+)+",  # shells
+    r"\$[A-Za-z_]\w*",  # shells
     r"\{\{.+\}\}",  # Helm, Ansible, CloudFormation
     r"<%.+%>",  # Ruby
     r"#\{[\w.:-]+\}#?",  # Octopus, Azure Pipelines
@@ -31,23 +27,13 @@ _DEFINITE_FORMS = (
     r"__[A-Z][A-Z0-9_]*__",  # sed
     r"(op://|ref\+\w+://|vault:[\w-]+/|arn:aws[\w-]*:(secretsmanager|ssm):).+",  # the address of a secret in a store
     r"ENC\[.+\]|@Microsoft\.KeyVault\(.+\)",  # SOPS, Azure
-)
-_DEFINITE_PLACEHOLDER = re.compile("|".join(_DEFINITE_FORMS), re.ASCII)
-"""Placeholder syntaxes that are always rejected, because no generated or hand-picked secret looks like them."""
-_PASSWORD_FORMS = (
     r"%[A-Za-z_]\w*%",  # Windows
     r"@[A-Z][A-Z0-9_]*@",  # CMake
     r"<[A-Za-z][A-Za-z _-]*>",  # manuals
 )
-_LIKE_A_PASSWORD = re.compile("|".join(_PASSWORD_FORMS), re.ASCII)
-"""Placeholder syntaxes that never match a generated key, but may match a real password such as ``%Winter2026%``."""
-_WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
-_NAME_OF_A_SECRET = re.compile(r"(.*(password|passwd|passphrase|secret|token|apikey)|key|pass|pwd|pw)s?", re.IGNORECASE)
-"""Matches whole words that name a secret, such as ``ADMINPASSWORD`` but not ``Monkey``."""
-_POSSIBLE_PLACEHOLDER = re.compile(
-    r"\$\{\w[^{}]*\}|\$\(\w+\)|\{\{[^{}]+\}\}|<%=|%[A-Z]+_\w+%|\$[A-Z]+_[A-Z]|\A\$[A-Za-z_]\w*\Z"
-)
-"""Patterns that only cause a warning: ``$ECRET`` could be a real password, and a random key could contain ``${a}``."""
+_PLACEHOLDER = re.compile("|".join(_WHOLE_FORMS), re.ASCII)
+_INNER_PLACEHOLDER = re.compile(r"\$\{\w[^{}]*\}|\$\(\w+\)|\{\{[^{}]+\}\}|<%=|%[A-Z]+_\w+%|\$[A-Z]+_[A-Z]")
+"""The forms that also count as part of a longer secret, as in ``production-${KEY}``."""
 
 
 def fill(text: str, environ: Mapping[str, str]) -> str:
@@ -71,26 +57,10 @@ def fill(text: str, environ: Mapping[str, str]) -> str:
     return _EXPANDABLE.sub(value_of, text)
 
 
-def refuse_placeholder(name: str, secret: str, *, is_password: bool = False) -> None:
-    """Raise ``ConfigurationError`` if ``secret`` is a placeholder, or log a warning if it might be one.
-
-    ``name`` is the setting's name. Pass ``is_password=True`` for secrets that a person chooses. ``%Winter2026%`` then
-    only causes a warning, while ``%ADMIN_PASSWORD%`` is still rejected.
-    """
-    is_like_a_password = _LIKE_A_PASSWORD.fullmatch(secret) is not None
-    may_be_meant = is_password and not any(map(_NAME_OF_A_SECRET.fullmatch, _WORD.findall(secret)))
-    if _DEFINITE_PLACEHOLDER.fullmatch(secret) or (is_like_a_password and not may_be_meant):
+def refuse_placeholder(name: str, secret: str) -> None:
+    """Raise ``ConfigurationError`` if ``secret``, the value of the setting ``name``, looks like a placeholder."""
+    if _PLACEHOLDER.fullmatch(secret) or _INNER_PLACEHOLDER.search(secret):
         raise ConfigurationError(
-            f"{name} is a placeholder that nothing has replaced, so others could guess it; give the secret itself."
-            " Only the file of --config takes variables, written as ${NAME}"
+            f"{name} is a placeholder that nothing has replaced, or looks like one, so others could guess it; give the"
+            " secret itself, or choose another. Only the file of --config takes variables, written as ${NAME}"
         )
-    if is_like_a_password or _POSSIBLE_PLACEHOLDER.search(secret):
-        _warn(name)
-
-
-@functools.lru_cache(maxsize=64)
-def _warn(name: str) -> None:
-    _log.warning(
-        "a secret seems to have a placeholder that nothing has replaced; it is used as it is written",
-        extra={"setting": name},
-    )

@@ -5,7 +5,6 @@ Invalid values raise ``ConfigurationError`` with a message that shows the correc
 
 from __future__ import annotations
 
-import codecs
 import datetime
 import difflib
 import math
@@ -20,7 +19,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 import msgspec
 from msgspec import Meta
 
-from zzol_relay.base.config.parsing.ambiguous_numbers import warn_if_ambiguous, warn_of_missing_unit
+from zzol_relay.base.config.parsing.ambiguous_numbers import refuse_ambiguous, refuse_missing_unit
 from zzol_relay.base.config.parsing.key_forms import unwrapped
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.reporting.masking import mask_value
@@ -42,22 +41,21 @@ _SECONDS = {
 _BYTES = {"b": 1, "byte": 1, "bytes": 1} | {
     letter + suffix: base**power
     for power, letter in enumerate("kmg", 1)
-    for suffix, base in (("", 1024), ("i", 1024), ("ib", 1024), ("b", 1000))
+    for suffix, base in (("i", 1024), ("ib", 1024), ("b", 1000))
 }
 _BOOLEANS = dict.fromkeys(("true", "yes", "on", "1", "y", "t"), True)
 _BOOLEANS |= dict.fromkeys(("false", "no", "off", "0", "n", "f"), False)
 
 
-def read(name: str, value: object, kind: Any, *, warn: bool = True) -> Any:
+def read(name: str, value: object, kind: Any, *, is_seconds: bool = False) -> Any:
     """Convert ``value`` to the type ``kind`` and validate it.
 
     The type's ``Meta`` annotation supplies the bounds, and its ``extra`` dict may supply a ``unit`` or an ``example``.
     A duration must be finite unless ``extra["unlimited"]`` is set.
-    If ``warn`` is True, log a warning for ambiguous numbers, and for unitless numbers below
-    ``extra["needs_unit_below"]``.
+    A number below ``extra["needs_unit_below"]`` needs a unit, unless ``is_seconds`` says that its unit is known.
     """
     try:
-        return _read(name, value, kind, warn=warn)
+        return _read(name, value, kind, is_seconds=is_seconds)
     except ConfigurationError as error:
         raise ConfigurationError(f"{name}: {error}") from None
 
@@ -77,24 +75,23 @@ def read_limit(name: str, value: object, *, whole: bool) -> Any:
 
 def duration(value: object, *, negative: bool = False) -> float:
     """Convert a duration such as ``90``, ``500ms``, ``15 min``, ``1h30m`` or a ``timedelta`` to seconds."""
-    seconds = value.total_seconds() if isinstance(value, datetime.timedelta) else _number(value)
+    seconds = _seconds(value)
     if seconds is not None and (seconds >= 0 or negative):
+        refuse_ambiguous(value, "s")
         return seconds
-    word = _word(value)
-    parts = re.findall(rf"({_DECIMAL}) *([a-z]+) *", word)
-    if re.fullmatch(rf"({_DECIMAL} *[a-z]+ *)+", word) and all(unit in _SECONDS for _, unit in parts):
-        return float(sum(Decimal(number) * _SECONDS[unit] for number, unit in parts))
     raise ConfigurationError(f"{_shown(value)} is not a duration; write 90s, 15m, 2h or 1d, or 0.5 or 500ms")
 
 
 def size(value: object) -> int:
     """Convert a size such as ``4096``, ``256KiB`` or ``1.5 MB`` to bytes.
 
-    ``MB`` means 1,000,000 bytes, while ``MiB``, ``Mi`` and ``M`` mean 1,048,576.
+    ``MB`` means 1,000,000 bytes, while ``MiB`` and ``Mi`` mean 1,048,576.
     """
-    with suppress(ConfigurationError):
+    if _integer(value) is not None:
         return integer(value)
     match = re.fullmatch(rf"({_DECIMAL}) *([a-z]+)", _word(value))
+    if match is not None:
+        refuse_ambiguous(value, "bytes")
     if match is None or match[2] not in _BYTES:
         raise ConfigurationError(f"{_shown(value)} is not a size; write 4096, 256KiB or 4MB")
     return int(Decimal(match[1]) * _BYTES[match[2]])
@@ -102,13 +99,11 @@ def size(value: object) -> int:
 
 def integer(value: object) -> int:
     """Parse ``10000``, ``10_000`` or ``10,000``."""
-    if isinstance(value, int) and not isinstance(value, bool):
-        return value
-    if re.fullmatch(r"[+-]?(\d+|[1-9]\d{0,2}(,\d{3})+)", word := _word(value)):
-        return int(word.replace(",", ""))
-    if (number := _number(value)) is None or not number.is_integer():
+    number = _integer(value)
+    if number is None:
         raise ConfigurationError(f"{_shown(value)} is not a whole number; write it like 500")
-    return int(number)
+    refuse_ambiguous(value)
+    return number
 
 
 def boolean(value: object) -> bool:
@@ -138,11 +133,10 @@ def parse_time(text: str, now: datetime.datetime) -> datetime.datetime:
             return now
         if re.fullmatch(r"\d{10}(\.\d+)?", word):
             return datetime.datetime.fromtimestamp(float(word), datetime.UTC)
-        if not re.fullmatch(r"20\d\d[01]\d[0-3]\d", word):
-            with suppress(ConfigurationError):
-                seconds = duration(word.removesuffix(" ago"))
-                warn_if_ambiguous("a time before now", unwrapped(text).removesuffix(" ago"), seconds, "s")
-                return now - datetime.timedelta(seconds=seconds)
+        is_date = re.fullmatch(r"20\d\d[01]\d[0-3]\d", word)
+        age = re.sub("(?i) ago$", "", unwrapped(text))
+        if not is_date and _seconds(age) is not None:
+            return now - datetime.timedelta(seconds=duration(age))
         iso = re.sub(r" *(utc|gmt|z)$", "", word)
         found = datetime.datetime.fromisoformat(re.sub(r" +(?=[+-]\d[\d:]*$)", "", iso).upper())
         # Reject a date followed directly by a UTC offset. Python accepts any character as the "T" separator, including
@@ -157,22 +151,13 @@ def parse_time(text: str, now: datetime.datetime) -> datetime.datetime:
     )
 
 
-def text_of(content: bytes) -> str:
-    """Decode a file as UTF-8, or as UTF-16 if it has that byte order mark. May raise ``UnicodeDecodeError``.
-
-    Some Windows tools write UTF-16. Line endings are normalized in either case.
-    """
-    wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return re.sub(r"\r\n?", "\n", content.decode("utf-16" if wide else "utf-8"))
-
-
 def suggestion(name: str, known: Collection[str]) -> str:
     """Return a ``; did you mean ...?`` hint, or an empty string if no known name is similar."""
     close = difflib.get_close_matches(name.lower(), known, n=1)
     return f"; did you mean {close[0]!r}?" if close else ""
 
 
-def _read(name: str, value: object, kind: Any, *, warn: bool) -> Any:
+def _read(name: str, value: object, kind: Any, *, is_seconds: bool) -> Any:
     if get_origin(kind) in (Union, UnionType):
         (kind,) = (each for each in get_args(kind) if each is not NoneType)
         if value is None or value == "" or (value == "null" and _parts(kind)[0] is not str):
@@ -206,11 +191,11 @@ def _read(name: str, value: object, kind: Any, *, warn: bool) -> Any:
         allowed = " and ".join(f"{words} {bound:.15g}" for words, bound in bounds if bound is not None)
         raise ConfigurationError(f"must be {allowed}, not {_shown(value)}") from None
     is_a_share = meta.le == 1
-    if warn and not is_a_share:
-        has_warned = warn_if_ambiguous(name, value, number, extra.get("unit", ""))
-        is_bare_number = _number(value) is not None
-        if is_bare_number and not has_warned:
-            warn_of_missing_unit(name, number, extra.get("needs_unit_below", 0))
+    if not is_a_share:
+        refuse_ambiguous(value)
+    is_bare_number = _number(value) is not None
+    if is_bare_number and not is_seconds:
+        refuse_missing_unit(number, extra.get("needs_unit_below", 0))
     return checked
 
 
@@ -233,6 +218,27 @@ def _text(value: object, meta: Meta) -> str:
         if re.search(meta.pattern, form):
             return form
     raise ConfigurationError(f"{_shown(value)} is not valid; write {extra.get('example', meta.pattern)}")
+
+
+def _seconds(value: object) -> float | None:
+    if isinstance(value, datetime.timedelta):
+        return value.total_seconds()
+    if (number := _number(value)) is not None:
+        return number
+    word = _word(value)
+    parts = re.findall(rf"({_DECIMAL}) *([a-z]+) *", word)
+    if re.fullmatch(rf"({_DECIMAL} *[a-z]+ *)+", word) and all(unit in _SECONDS for _, unit in parts):
+        return float(sum(Decimal(number) * _SECONDS[unit] for number, unit in parts))
+    return None
+
+
+def _integer(value: object) -> int | None:
+    if isinstance(value, int) and not isinstance(value, bool):
+        return value
+    if re.fullmatch(r"[+-]?(\d+|[1-9]\d{0,2}(,\d{3})+)", word := _word(value)):
+        return int(word.replace(",", ""))
+    number = _number(value)
+    return int(number) if number is not None and number.is_integer() else None
 
 
 def _number(value: object) -> float | None:

@@ -10,13 +10,11 @@ import functools
 import re
 import ssl
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from typing import Any
 
 import pymysql
-from pymysql.constants import CLIENT, CR, ER
+from pymysql.constants import CLIENT, CR
 
-from zzol_relay.base.config.parsing.urls import warn
 from zzol_relay.base.config.parsing.values import boolean
 from zzol_relay.base.database.driver_private import NO_TLS, EncryptedConnection
 from zzol_relay.base.errors import ConfigurationError
@@ -87,8 +85,11 @@ def with_pymysql(connect: Callable[..., Any], keywords: dict[str, Any]) -> Any:
         connect = functools.partial(_with_tls_if_offered, connect) if mode == "PREFERRED" else EncryptedConnection
     else:
         _normalize_tls_arguments(keywords)
+    if isinstance(keywords.get("password"), str):
+        # PyMySQL would encode the password as Latin-1.
+        keywords["password"] = keywords["password"].encode(errors="surrogateescape")
     try:
-        return _with_password(connect, keywords)
+        return connect(**keywords)
     except pymysql.OperationalError as error:
         hints = _ENGINE_HINTS if mode is None else _HINTS
         for mark, hint in hints.items():
@@ -132,11 +133,10 @@ def read_ssl_switch(value: bool | str) -> bool:
 
 
 def _normalize_tls_arguments(keywords: dict[str, Any]) -> None:
-    """Correct the arguments of an application's engine that PyMySQL would misread."""
-    with suppress(ConfigurationError):
-        if isinstance(keywords.get("ssl_disabled"), str) and not boolean(keywords["ssl_disabled"] or False):
-            del keywords["ssl_disabled"]
-            warn("engine", "ssl_disabled=false turns TLS off for your own connections; remove it")
+    """Correct or refuse the arguments of an application's engine that PyMySQL would misread."""
+    disabled = keywords.get("ssl_disabled")
+    if isinstance(disabled, str) and disabled and not boolean(disabled):
+        raise ConfigurationError(f"engine: PyMySQL turns TLS off even for ssl_disabled={disabled}; remove the option")
     if isinstance(keywords.get("ssl"), bool | str):
         wanted = read_ssl_switch(keywords.pop("ssl"))
         keywords |= {"ssl": tls_context("REQUIRED", {})} if wanted else {}
@@ -167,20 +167,3 @@ def _with_tls_if_offered(connect: Callable[..., Any], /, **keywords: Any) -> Any
         if error.args[:1] != (CR.CR_SSL_CONNECTION_ERROR,):
             raise
     return connect(**{**keywords, "ssl_disabled": True})
-
-
-def _with_password(connect: Callable[..., Any], keywords: dict[str, Any]) -> Any:
-    """Connect, trying both encodings of a non-ASCII password.
-
-    PyMySQL encodes passwords as Latin-1, but most accounts were created with a UTF-8 password.
-    """
-    password = keywords.get("password")
-    if not isinstance(password, str) or password.isascii():
-        return connect(**keywords)
-    if max(password) <= "\xff":
-        try:
-            return connect(**keywords)
-        except pymysql.OperationalError as error:
-            if error.args[0] != ER.ACCESS_DENIED_ERROR:
-                raise
-    return connect(**{**keywords, "password": password.encode(errors="surrogateescape")})

@@ -14,7 +14,7 @@ from sqlalchemy import URL, make_url
 from sqlalchemy.exc import ArgumentError
 
 from zzol_relay.base.config.parsing.key_forms import unwrapped
-from zzol_relay.base.config.parsing.urls import check_file, options_in, plain_name, unescaped, warn
+from zzol_relay.base.config.parsing.urls import check_file, options_in, plain_name, unescaped
 from zzol_relay.base.config.parsing.values import boolean, choice, duration, integer, suggestion
 from zzol_relay.base.database.connections.login import MODES, tls_context
 from zzol_relay.base.errors import ConfigurationError
@@ -58,20 +58,6 @@ _OF_DRIVER: dict[str, dict[str, Callable[[str], Any]]] = {
         "multi_statements": lambda value: boolean(value) or "",
     },
 }
-_NO_EFFECT = {
-    plain_name(name): advice
-    for names, advice in {
-        "connection_limit pool pool_size max_overflow max_connections": "; set database_pool",
-        "read_timeout write_timeout socket_timeout pool_timeout timeout connectTimeout": "; set database_timeout",
-        "autocommit reconnect autoReconnect pool_recycle pool_pre_ping echo max_allowed_packet compress auth_plugin"
-        " multi_statements multipleStatements allowMultiQueries parseTime loc timezone serverTimezone serverVersion"
-        " useUnicode characterEncoding allowPublicKeyRetrieval zeroDateTimeBehavior rewriteBatchedStatements"
-        " useLegacyDatetimeCode cachePrepStmts useServerPrepStmts interpolateParams"
-        " statement_cache_size statement_cache_capacity": "",
-    }.items()
-    for name in names.split()
-}
-"""Ignored options, with advice for the warning. They tune other tools or are set by the relay; none affect security."""
 _NAMES = {plain_name(name): name for name in (*_TLS, "port", *_OF_DRIVER["pymysql"], *_OF_DRIVER["mysqldb"])} | {
     "socket": "unix_socket",
     "socketpath": "unix_socket",
@@ -85,7 +71,7 @@ _NAMES = {plain_name(name): name for name in (*_TLS, "port", *_OF_DRIVER["pymysq
 def read_url(text: str) -> URL:
     """Parse a URL. For MySQL and MariaDB, select a synchronous driver and normalize any TLS options to ``ssl_mode``.
 
-    Raises ``ConfigurationError`` for unknown options, and warns about options that have no effect.
+    Raises ``ConfigurationError`` for unknown options and for options that would have no effect.
     """
     url, query = _split(text)
     if url.get_backend_name() not in ("mysql", "mariadb"):
@@ -136,7 +122,7 @@ def _split(text: str) -> tuple[URL, str]:
         ) from None
     login = re.match(r"([^:/]*)(?::([^@]*))?@", rest)
     if login:
-        url = url.set(username=unescaped(login[1]), password=login[2] and unescaped(login[2]))
+        url = url.set(username=unescaped(_SETTING, login[1]), password=login[2] and unescaped(_SETTING, login[2]))
         rest = rest[login.end() :]
     return url, rest.partition("?")[2]
 
@@ -147,15 +133,22 @@ def _for_driver(options: dict[str, str], driver: str) -> dict[str, str]:
     for name, value in options.items():
         if name in known:
             kept[name] = str(_value(name, value, known[name]))
-        elif plain_name(name) in _NO_EFFECT:
-            warn(_SETTING, f"the option {name} has no effect{_NO_EFFECT[plain_name(name)]}")
         elif "plugin" in options:
             # The option may belong to a SQLAlchemy plugin.
             kept[name] = value
         else:
-            hint = suggestion(name, (*known, *_TLS)) or "; remove it"
+            hint = _own_setting(name) or suggestion(name, (*known, *_TLS)) or "; remove it"
             raise ConfigurationError(f"{_SETTING}: the option {name!r} is unknown{hint}")
     return kept
+
+
+def _own_setting(option: str) -> str:
+    """Return advice for another tool's option that one of the relay's settings replaces, or an empty string."""
+    if "timeout" in option.lower():
+        return "; remove it, and set database_timeout"
+    if plain_name(option) in ("connectionlimit", "pool", "poolsize", "maxoverflow", "maxconnections"):
+        return "; remove it, and set database_pool"
+    return ""
 
 
 def _tls(options: dict[str, str], driver: str) -> dict[str, str]:
@@ -168,11 +161,9 @@ def _tls(options: dict[str, str], driver: str) -> dict[str, str]:
     }
     off = [name for name, mode in asked.items() if mode == "DISABLED"]
     if off:
-        on = [name for name in asked if name not in off]
+        on = [name for name in asked if name not in off] + [*options] + [name for name in checks if checks[name]]
         if on:
             raise ConfigurationError(f"{_SETTING}: {off[0]} turns TLS off, and {on[0]} turns it on; remove one")
-        for name in (*options, *checks):
-            warn(_SETTING, f"the option {name} has no effect, because {off[0]} turns TLS off")
         return {"ssl_mode": "DISABLED"}
     if not (asked or checks or options):
         return {}
@@ -189,10 +180,10 @@ def _tls(options: dict[str, str], driver: str) -> dict[str, str]:
     authorities = sorted(options.keys() & {"ssl_ca", "ssl_capath"})
     if mode == "REQUIRED" and authorities:
         if checks.get("ssl_verify_cert") is False or asked.keys() & {"sslaccept", "tls"}:
-            for name in authorities:
-                warn(_SETTING, f"the option {name} has no effect, because the certificate is not to be verified")
-                del options[name]
-        elif driver == "pymysql":
+            raise ConfigurationError(
+                f"{_SETTING}: {authorities[0]} verifies the certificate, and another option turns that off; remove one"
+            )
+        if driver == "pymysql":
             mode = "VERIFY_CA" if host_checks or "ssl_mode" in asked else "VERIFY_IDENTITY"
         elif not _has_mariadb_library():
             # Only MySQL's client library needs this. MariaDB's checks the CA anyway, and with VERIFY_CA it would also

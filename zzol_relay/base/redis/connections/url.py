@@ -6,14 +6,15 @@ import dataclasses
 import re
 import ssl
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Literal
 from urllib.parse import quote, unquote, urlencode
 
 from redis.connection import parse_url
 
 from zzol_relay.base.config.parsing.key_forms import unwrapped
-from zzol_relay.base.config.parsing.urls import check_file, options_in, plain_name, unescaped, warn
-from zzol_relay.base.config.parsing.values import boolean, choice, duration, integer, suggestion
+from zzol_relay.base.config.parsing.urls import check_file, options_in, plain_name, unescaped
+from zzol_relay.base.config.parsing.values import boolean, choice, integer, suggestion
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.redis.connections.redis_py_versions import version_needed_for
 
@@ -48,7 +49,6 @@ _TLS: dict[str, Callable[[str], Any]] = {
     "ssl_min_version": lambda value: _tls_version(value),
 }
 _SYNC_ONLY_OPTIONS: dict[str, Callable[[str], Any]] = {
-    **dict.fromkeys(("socket_timeout", "socket_connect_timeout"), duration),
     **dict.fromkeys(("max_connections", "health_check_interval", "socket_read_size"), integer),
     **dict.fromkeys(("lib_name", "lib_version"), str),
 }
@@ -60,13 +60,6 @@ _PASSED: dict[str, Callable[[str], Any]] = {
     "socket_keepalive": boolean,
 }
 """The options that are passed on to redis-py, each with its parser."""
-_NON_SECURITY_OPTIONS = frozenset(("db", "client_name", "socket_keepalive", *_SYNC_ONLY_OPTIONS))
-_NO_EFFECT = frozenset(map(plain_name, (
-    "protocol", "decode_responses", "legacy_responses", "encoding", "encoding_errors", "retry_on_timeout",
-    "retry_on_error", "timeout", "family", "pool_size", "pool_timeout", "dial_timeout", "read_timeout", "write_timeout",
-    "connect_timeout", "max_retries", "abortConnect", "socketTimeout", "commandTimeout", "syncTimeout",
-)))  # fmt: skip
-"""Options that are ignored because they belong to other tools or the relay sets them itself. None affects security."""
 _OWN = ("ssl", "db", "username", "password", "host", "port", "sentinel_ssl", "sentinel_username", "sentinel_password")
 """The options that ``read_url`` interprets itself."""
 _NAMES = {plain_name(name): name for name in (*_PASSED, *_OWN)} | {
@@ -121,9 +114,9 @@ class RedisUrl:
 
 
 def read_url(text: str) -> RedisUrl:
-    """Parse a Redis URL, warning about options that have no effect.
+    """Parse a Redis URL.
 
-    Raises ``ConfigurationError`` if the URL is invalid or contains an unknown option.
+    Raises ``ConfigurationError`` if the URL is invalid or ambiguous, or if a part of it would have no effect.
     """
     scheme, _, rest = unwrapped(text).partition("://")
     if scheme.lower() not in _SCHEMES:
@@ -135,13 +128,9 @@ def read_url(text: str) -> RedisUrl:
     if (kind != "unix" and "@" in path) or re.search(r"(^|&)[^=&]*@", query):
         raise _url_error(_ENCODE)
     if "#" in hosts + path + query:
-        warn(_SETTING, "what follows # has no effect; write # as %23")
-        rest, _, query = f"{hosts}/{path}?{query}".partition("#")[0].partition("?")
-        hosts, _, path = rest.partition("/")
+        raise _url_error("remove the # and what follows it, or write # as %23")
     seeds = () if kind == "unix" else _addresses(hosts, kind)
-    options = options_in(
-        _SETTING, query, lambda name: _NAMES.get(plain_name(name), name), first_wins=_NON_SECURITY_OPTIONS
-    )
+    options = options_in(_SETTING, query, lambda name: _NAMES.get(plain_name(name), name))
     if kind == "server" and not hosts:
         seeds = ((options.pop("host", "localhost"), _take(options, "port", integer, 6379)),)
     name = ""
@@ -159,11 +148,11 @@ def read_url(text: str) -> RedisUrl:
         if tls or kind == "unix":
             raise _url_error(f"the option ssl contradicts {scheme}://; remove it")
         tls = True
-    username, _, password = map(unescaped, userinfo.partition(":"))
-    username = _either("username", username, options)
+    username, colon, password = (unescaped(_SETTING, part) for part in userinfo.partition(":"))
     password = _either("password", password, options)
-    if username and not password:
-        warn(_SETTING, "it has a user and no password; a password alone follows a colon: redis://:password@host")
+    if username and not colon and not password:
+        raise _url_error("the text before @ could be a user or a password; write :password@host, or user:@host")
+    username = _either("username", username, options)
     sentinel_tls = tls
     sentinel_username = ""
     sentinel_password = ""
@@ -207,18 +196,20 @@ def _addresses(hosts: str, kind: Kind) -> tuple[Address, ...]:
 
 
 def _database(path: str, options: dict[str, str], kind: Kind) -> int:
-    written, _, more = path.strip("/").partition("/")
-    if not re.fullmatch("[0-9]{0,9}", written) or (more and written != "0"):
-        if kind != "server":
-            raise _url_error("the database must be a number, such as /0; to keep keys apart, set key_prefix")
-        written = _as_redis_py_reads(path, is_overridden="db" in options)
-    elif more:
-        warn(_SETTING, "what follows the database has no effect; to keep keys apart, set key_prefix")
-    db: int = _take(options, "db", integer, int(written or 0))
-    if written and db != int(written):
-        if kind == "sentinel":
-            db = int(written)
-        warn(_SETTING, f"it names two databases; {db} is used")
+    written = path.strip("/")
+    is_number = re.fullmatch("[0-9]{0,9}", written) is not None
+    if not is_number and kind != "server":
+        raise _url_error("the database must be a number, such as /0; to keep keys apart, set key_prefix")
+    in_path = int(written or 0) if is_number else _as_redis_py_reads(path)
+    db: int = _take(options, "db", integer, in_path)
+    if not is_number or (written and db != in_path):
+        # Name the database that was in use until now, because that's where any existing data is.
+        used = in_path if kind == "sentinel" else db
+        problem = "it names two databases" if is_number else "the database must be a number"
+        raise _url_error(
+            f"{problem}; write only /{used} to keep the data that is stored under this URL. To keep keys apart, set"
+            " key_prefix"
+        )
     if db < 0:
         raise _url_error("db must be at least 0")
     if db and kind == "cluster":
@@ -226,27 +217,18 @@ def _database(path: str, options: dict[str, str], kind: Kind) -> int:
     return db
 
 
-def _as_redis_py_reads(path: str, *, is_overridden: bool) -> str:
-    """Return the database number that redis-py would select for a non-numeric path.
-
-    We must select the same database, because that's where any existing data is. ``/main``, ``/db1`` and ``/1/cache``
-    all mean database 0. redis-py drops slashes, so ``/1/2`` means 12.
-    """
-    if is_overridden:
-        warn(_SETTING, "the database after the host is not a number, so it has no effect")
-        return ""
-    try:
-        number = int(unquote(path).replace("/", ""))
-    except ValueError:
-        number = 0
-    warn(_SETTING, f"the database is not a number, so it counts as {number}; to keep keys apart, set key_prefix")
-    return str(number)
+def _as_redis_py_reads(path: str) -> int:
+    """Return the database that a path other than a number selects: 0 for ``/main`` or ``/0/2``, but 12 for ``/1/2``."""
+    digits = unquote(path).replace("/", "")
+    with suppress(ValueError):
+        return 0 if path.strip("/").startswith("0/") else int(digits)
+    return 0
 
 
 def _either(name: str, value: str, options: dict[str, str]) -> str:
     option = options.pop(name, value)
     if value and option != value:
-        warn(_SETTING, f"the option {name} has no effect, because the URL has one before the host")
+        raise _url_error(f"it has a {name} before the host and another as an option; remove the option")
     return value or option
 
 
@@ -270,19 +252,13 @@ def _redis_py_options(
             passed[name] = str(_take(options, name, _PASSED[name], ""))
             if name in _FILES:
                 check_file(_SETTING, name, passed[name])
-            if name in _SYNC_ONLY_OPTIONS:
-                advice = "; set redis_timeout" if name.endswith("timeout") else ""
-                warn(_SETTING, f"the option {name} has no effect on the connections for asyncio{advice}")
-            continue
-        hint = suggestion(name, (*_PASSED, *_OWN)) if name not in _OWN else ""
-        harmless = (
-            kind == "sentinel" and may_quote_names and not re.search("ssl|tls|pass|user|cert", (name + hint).lower())
-        )
-        if not (harmless or plain_name(name) in _NO_EFFECT or name in ("host", "port", "socket_keepalive")):
-            if not may_quote_names:
-                raise _url_error(_ENCODE)
+        elif not may_quote_names:
+            raise _url_error(_ENCODE)
+        elif "timeout" in name.lower():
+            raise _url_error(f"the option {name!r} is unknown here; remove it, and set redis_timeout")
+        else:
+            hint = suggestion(name, (*_PASSED, *_OWN)) if name not in (*_PASSED, *_OWN) else ""
             raise _url_error(f"the option {name!r} is unknown here{hint or '; remove it'}")
-        warn(_SETTING, f"the option {name} has no effect")
     if "ssl_keyfile" in passed and "ssl_certfile" not in passed:
         raise _url_error("ssl_keyfile needs ssl_certfile")
     if " " in passed.get("client_name", ""):
