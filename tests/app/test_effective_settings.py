@@ -11,6 +11,7 @@ from tests.support.streams import statuses, values
 from tests.support.waiting import wait_until
 from zzol_relay import Relay, Settings, Stream
 from zzol_relay.app.internals import process_of
+from zzol_relay.base.deployment.sql.durable_streams import DurableStore
 from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.base.effective_settings.sql import read_effective_settings
 
@@ -67,7 +68,7 @@ def test_direct_events_of_a_relay_without_a_database_follow_the_deployment(start
     publish_for_a_while(script)
     assert redis_client.xlen(KEY) == OLD_ENTRIES + 110
     app.stop()
-    start(Stream(name="room", retention=600))
+    start(Stream(name="room", retention="10m"))
     publish_for_a_while(script)
     assert redis_client.xrange(KEY, max=f"{OLD_ENTRIES}-0") == []
 
@@ -81,7 +82,7 @@ def test_a_program_with_a_wrong_database_trims_nothing_while_the_deployment_is_u
     # That note ends an hour after the last process.
     redis_client.delete("zzol:deployments")
 
-    stray = make_relay(f"sqlite:///{tmp_path}/empty.db", [Stream(name="room", retention=5)], worker=False)
+    stray = make_relay(f"sqlite:///{tmp_path}/empty.db", [Stream(name="room", retention="5s")], worker=False)
     process_of(stray)._heartbeat()
     publish_for_a_while(stray)
 
@@ -132,13 +133,13 @@ def test_a_user_without_consumers_need_not_see_groups(start, redis_client, redis
     url = redis_server.url.replace("//", "//app:secret@")
     add_old_entries(redis_client)
     start(Stream(name="room", retention=0), redis_url=url).stop()
-    publish_for_a_while(start(Stream(name="room", retention=5), redis_url=url))
+    publish_for_a_while(start(Stream(name="room", retention="5s"), redis_url=url))
     assert redis_client.xlen(KEY) == 110
 
 
 @pytest.mark.extended
 def test_a_plain_worker_does_not_undo_a_raise(start, stored, worker, engine, redis_client):
-    app = start(Stream(name="room", retention=60))
+    app = start(Stream(name="room", retention="1m"))
     pass_ten_minutes(engine)
     wait_until(stored)
     app.stop()
@@ -150,7 +151,7 @@ def test_a_plain_worker_does_not_undo_a_raise(start, stored, worker, engine, red
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("retention", "while_it_runs"), [(5, "5000"), (0, "0")])
+@pytest.mark.parametrize(("retention", "while_it_runs"), [("5s", "5000"), (0, "0")])
 def test_a_script_leaves_nothing_behind(start, stored, engine, redis_client, retention, while_it_runs):
     app = start(Stream(name="room", retention="1h"))
     start(name="worker")
@@ -268,3 +269,20 @@ def test_a_process_is_judged_by_its_own_interval(make_relay, engine, database):
     execute(engine, "UPDATE zzol_relay_instance SET beat_at = beat_at - INTERVAL 2 MINUTE")
     (process,) = InstanceStore(database).all()
     assert not process.is_silent(5.0)
+
+
+def test_history_is_shortened_only_after_ten_minutes_without_a_safer_value(start, engine, database):
+    durable = DurableStore(database)
+    app = start(Stream(name="room", durable=True, keep="30d"))
+    epochs = durable.epochs()
+    script = start(Stream(name="room", durable=False, keep="2d"), name="script")
+    pass_ten_minutes(engine)
+    script.beat()
+    script.stop()
+    app.stop()
+    new_app = start(Stream(name="room", durable=False, keep="3d"))
+    assert (durable.keeps(), durable.epochs()) == ({"room": 30 * DAY}, epochs)
+
+    pass_ten_minutes(engine)
+    new_app.beat()
+    wait_until(lambda: (durable.keeps(), durable.epochs()) == ({"room": 3 * DAY}, {}))

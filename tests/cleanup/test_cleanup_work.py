@@ -8,13 +8,14 @@ from datetime import datetime, timedelta
 import pytest
 from sqlalchemy import text
 
-from tests.cleanup.old_rows import publish_long_ago
+from tests.cleanup.old_rows import OLD, publish_long_ago, rows_for
 from tests.support.databases import ON_MARIADB_11_TOO, ON_ONE_DATABASE, TABLES
 from tests.support.layouts import declare
 from tests.support.outbox import KEY, column, execute, record
 from tests.support.pages import Page
 from tests.support.rows import COUNTERS, add_published, numbers, rows_read
 from zzol_relay import Stream
+from zzol_relay.base.deployment.sql.durable_streams import DurableStore
 from zzol_relay.cleanup.sql.store import CleanupStore
 from zzol_relay.cleanup.sql.sweep import spans
 from zzol_relay.recovery.losses.shard_state import BEGINNING
@@ -83,7 +84,7 @@ def test_each_stream_has_its_own_keep_in_each_table(engine, database, make_worke
         add_handled(engine, stream, 5, days=30)
     assert worker.cleanup() == 10
     assert streams_in(engine, "outbox_event") == streams_in(engine, "inbox_event") == ["chat", "news"]
-    declare(database, "news", keep=0)
+    DurableStore(database).shorten_keep("news", 0)
     assert worker.cleanup() == 10
     assert streams_in(engine, "outbox_event") == streams_in(engine, "inbox_event") == ["chat"]
 
@@ -232,3 +233,15 @@ def test_the_manual_removes_only_channels_that_have_ended(producer, worker, engi
     record(producer, engine, "ended")
     assert worker.run_once() == 2
     assert worker.dead_letters.list() == []
+
+
+@ON_SERVERS
+def test_open_dead_letters_are_read_once(engine, make_relay):
+    add_handled(engine, "mails", 400, days=30)
+    of_channel = {"consumer": "c", "channel": "mails:A", "status": "DEAD_LETTER"}
+    with engine.begin() as connection:
+        letters = [row | of_channel for row in rows_for(TABLES.inbox_dead_letter, 300, OLD)]
+        connection.execute(TABLES.inbox_dead_letter.insert(), letters)
+    relay = make_relay(engine, [], worker=False, database_pool=1, cleanup_batch=10, start=False)
+    assert rows_read(relay, relay.cleanup) < 5 * (400 + 300)
+    assert streams_in(engine, "inbox_event") == []

@@ -18,10 +18,11 @@ def test_the_epoch_changes_only_with_the_switch(database):
     first = declare(database, durable=True, keep="7d")
     assert first
     assert declare(database) == first, "a process that does not say it changes nothing"
-    assert declare(database, durable=True, retention=5) == first
+    assert declare(database, durable=True, retention="5s") == first
     assert DurableStore(database).keeps() == {"room": 7 * 24 * 3600}
-    assert declare(database, durable=False, keep=0) is None
-    assert DurableStore(database).keeps() == {}
+    assert declare(database, durable=False, keep=0) == first, "less safe values don't apply at the start"
+    assert DurableStore(database).keeps() == {"room": 7 * 24 * 3600}
+    DurableStore(database).switch_off("room")
     assert declare(database, durable=True) not in (None, first)
 
 

@@ -437,10 +437,10 @@ def test_a_consumer_whose_commits_were_lost_must_rewind_first(make, engine, redi
     assert relay.reshard("room", 2)
 
 
-@pytest.mark.parametrize("seconds_ahead", [0, 3600])
-def test_it_warns_if_the_redis_clock_is_behind_the_newest_entry(make, redis_client, caplog, seconds_ahead):
+def test_it_refuses_while_the_redis_clock_is_behind_the_newest_entry(make, redis_client):
     relay = make()
     now, _ = redis_client.time()
-    redis_client.xadd(KEY, {"subject": "room:1"}, id=f"{(now + seconds_ahead) * 1000}-1")
-    assert relay.reshard("room", 2)
-    assert caplog.text.count("Redis clock is behind") == bool(seconds_ahead)
+    redis_client.xadd(KEY, {"subject": "room:1"}, id=f"{(now + 3600) * 1000}-1")
+    with pytest.raises(ReshardError, match=r"Redis clock is behind.*wait 3,[56]\d\d seconds"):
+        relay.reshard("room", 2)
+    assert not relay.reshard("room", 1)

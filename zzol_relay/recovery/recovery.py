@@ -167,7 +167,7 @@ class Recovery(Part, Safeguards):
         self._jobs.wake_job("loss-check")
 
     def before_sending(self, events: Sequence[OutgoingEvent]) -> Mapping[int, str]:
-        foreign = set(filter(self._prefixes.has_living_owner, {row.stream_key for row in events}))
+        foreign = set(filter(self._prefixes.has_owner, {row.stream_key for row in events}))
         return {row.id: _why_foreign(row) for row in events if row.stream_key in foreign}
 
     def skippable_gaps(self, gaps: Sequence[Gap]) -> Sequence[Gap]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import math
 import time
 from collections.abc import Callable, Iterator, Mapping
 
@@ -23,7 +24,6 @@ from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.deployment.sql.pauses import PauseStore
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError, ConfigurationError, ReshardError
 from zzol_relay.base.events.entry_ids import entry_order
-from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.formats import UnknownFormatError
 from zzol_relay.base.redis.keys import stream_keys
@@ -34,8 +34,6 @@ from zzol_relay.reshard.key_prefix import require_key_prefix
 from zzol_relay.reshard.moved_rows import update_moved_rows
 from zzol_relay.reshard.redis.shards import ReshardPlan, ShardMover, States
 from zzol_relay.reshard.sql import ReshardStore
-
-_log = get_logger("zzol_relay.reshard")
 
 _MAX_SHARDS = 1024
 _CLOCK_TOLERANCE_SECONDS = 1.0
@@ -82,7 +80,7 @@ class Resharding:
             current = self._current_shards()
             if current != self.shards:
                 self._require_no_partner(current)
-                self._warn_if_clock_is_behind(current)
+                self._require_clock_past_entries(current)
                 self._run_attempts(self._change(current, self.shards))
             return self._update_outbox() or bool(interrupted) or current != self.shards
 
@@ -110,8 +108,8 @@ class Resharding:
                     " count in every deployment"
                 )
 
-    def _warn_if_clock_is_behind(self, current: int) -> None:
-        """Warn if moved entries would have IDs from the future, which can keep a later loss from being repaired."""
+    def _require_clock_past_entries(self, current: int) -> None:
+        """Refuse if moved entries would have IDs from the future, which can keep a later loss from being repaired."""
         try:
             views = self._redis.inspect(self._keys(current))
             now_ms = min(self._redis.now(key) for key in self._keys(self.shards))
@@ -121,10 +119,9 @@ class Resharding:
         newest_ms, _ = max(entry_order(view.newest) for view in views.values())
         behind = (newest_ms - now_ms) / 1000
         if behind > _CLOCK_TOLERANCE_SECONDS:
-            _log.warning(
-                "the Redis clock is behind the stream's newest entry; resharding continues, but a later Redis data"
-                " loss may not be repaired. See docs/concepts/rare-limits.md",
-                extra={"stream": self.stream, "seconds": round(behind)},
+            raise ReshardError(
+                f"the Redis clock is behind the newest entry of the stream {self.stream}, so a later data loss could"
+                f" not be repaired. Correct the clock, or wait {math.ceil(behind):,} seconds, and try again"
             )
 
     def _check_for_losses(self) -> None:

@@ -90,7 +90,7 @@ def test_production_does_not_count_the_counter_of_its_copy():
         (REPLICA, "them", 1001, 1001, Step.TAKE_OVER),
         (replace(REPLICA, deployment="new"), "us", 1001, 1001, Step.WAIT_FOR_REPLACED),
         (ELSEWHERE, "us", 999 + ABSENCE_MS, 1001, Step.WAIT_FOR_ORIGINAL),
-        (ELSEWHERE, "us", 1000 + ABSENCE_MS, 1001, Step.TAKE_OVER),
+        (ELSEWHERE, "us", 1000 * ABSENCE_MS, 1001, Step.WAIT_FOR_ORIGINAL),
         (ELSEWHERE, "us", 1001, 999, Step.SPLIT_OFF),
     ],
 )

@@ -123,7 +123,9 @@ def explicit_values(settings: Settings, streams: Iterable[Stream]) -> dict[str, 
     for stream in streams:
         named[key_of(stream.name, "retention")] = stream.retention
         named[key_of(stream.name, "groups")] = stream.groups
-    given = {key: value for key, value in named.items() if not is_unset(key, value)}
+        named[key_of(stream.name, "keep")] = stream.keep
+        named[key_of(stream.name, "durable")] = stream.durable
+    given = {key: value for key, value in named.items() if value is not None and not is_unset(key, value)}
     return {key: _for_json(value) for key, value in given.items()}
 
 
@@ -142,9 +144,9 @@ def protection(key: str, value: object) -> float | None:
     of_stream = key.rpartition(".")[2] if key.startswith("streams.") else ""
     if key == "on_dead_letter":
         return {"skip": 0.0, "block": 1.0}.get(str(value))
-    if of_stream == "groups":
+    if of_stream in ("groups", "durable"):
         return float(value) if isinstance(value, bool) else None
-    is_retention = key in RETENTIONS or of_stream == "retention"
+    is_retention = key in RETENTIONS or of_stream in ("retention", "keep")
     if is_retention and isinstance(value, int | float) and not isinstance(value, bool):
         is_for_ever = of_stream == "retention" and value == 0
         return math.inf if is_for_ever else value
@@ -180,6 +182,13 @@ class EffectiveSettings:
         """Return whether any running process sets ``key``. ``groups=False`` doesn't count, since it's the default."""
         return any(value is not False for value in _values_of(key, self.running))
 
+    def is_settled(self, key: str, value: Value) -> bool:
+        """Return whether a process has set this value for ten minutes, and no process sets a safer one."""
+        is_established = any(
+            process.values.get(key) == value and process.seconds >= STORE_AFTER_SECONDS for process in self.running
+        )
+        return is_established and bool(self.value(key, value) == value)
+
     def pending_value(self, key: str) -> Any:
         """Return the safest pending increase, or None if there is none or any running process sets ``key``."""
         if not self.pending or self.is_explicit(key):
@@ -192,6 +201,9 @@ class EffectiveSettings:
             # True counts even if it's already stored, because any process that declares the stream overrides the stored
             # ``groups`` value.
             return value is True
+        if key.endswith((".keep", ".durable")):
+            # An increase is written to ``relay_stream`` at once, and stays there until a lower value is settled.
+            return False
         baseline = safest(key, [self.stored.get(key)])
         if baseline is None:
             baseline = UNSET_DEFAULTS.get(key, DEFAULT_STREAM_RETENTION)

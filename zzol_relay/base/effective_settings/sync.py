@@ -27,6 +27,7 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import log_failure
 from zzol_relay.base.deployment.layouts import KnownLayouts
 from zzol_relay.base.deployment.redis.trimming import ShardTrimming, TrimChange, set_trimming
+from zzol_relay.base.deployment.sql.durable_streams import DurableStore
 from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
 from zzol_relay.base.deployment.sql.layouts import LayoutStore, StreamLayout
 from zzol_relay.base.effective_settings.rules import (
@@ -87,6 +88,7 @@ class SettingsSync(Part):
         self._read_at = -math.inf
         self._written_state: object = None
         self._next_write_at = 0.0
+        self._reduced_state: object = None
         self._replaced: dict[str, tuple[int, float]] = {}
         """For each stream, the last ``trim_ms`` value that this process overwrote in the database, and when."""
         self.undeclared_groups: Mapping[str, float] = {}
@@ -143,6 +145,7 @@ class SettingsSync(Part):
                     extra={"settings": ", ".join(sorted(due))},
                 )
             self._renew_pending(reading)
+            self._reduce_history(reading)
             trimmings = self._write_layouts(reading)
         if with_redis:
             self._write_to_redis(reading, trimmings)
@@ -166,6 +169,21 @@ class SettingsSync(Part):
         renewed = reading.effective_settings.renewed_pending()
         if _is_outdated(reading.effective_settings.pending, renewed):
             self._store.store_pending(reading, renewed)
+
+    def _reduce_history(self, reading: SettingsReading) -> None:
+        """Apply this process's shorter ``keep`` or its ``durable=False``, once the deployment has settled on it."""
+        settled = {key for key, value in self._explicit.items() if reading.effective_settings.is_settled(key, value)}
+        # Write again whenever a process has come or gone, because it may have raised the values.
+        state = (settled, reading.processes)
+        if state == self._reduced_state:
+            return
+        durable = DurableStore(self._database)
+        for name, stream in self._declared.items():
+            if stream.keep is not None and key_of(name, "keep") in settled:
+                durable.shorten_keep(name, stream.keep)
+            if stream.durable is False and key_of(name, "durable") in settled:
+                durable.switch_off(name)
+        self._reduced_state = state
 
     def _read_with_hubs(self) -> SettingsReading:
         """Read the settings and check the ``per_user`` rules of new hubs.

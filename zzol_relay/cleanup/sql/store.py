@@ -27,6 +27,7 @@ _SETTLED = sorted((status.value for status in SETTLED), reverse=True)
 """PUBLISHED first, because nearly all rows are published."""
 _MAX_CLOCK_SKEW = timedelta(minutes=10)
 """How far the Redis clock, which determines entry IDs, may be ahead of the database clock."""
+_LETTERS_PER_QUERY = 5000
 _START_OF_CONSUMER = "/start-"
 """Appears in the channel name of checkpoints that store a consumer's start position (``consumers/sql/groups.py``)."""
 
@@ -56,6 +57,9 @@ class CleanupStore:
         self._durable = DurableStore(database)
         self._verification = VerificationStore(database)
         self._has_swept_outbox = False
+        self._open_letters: set[tuple[str, bytes]] = set()
+        """The consumer and event ID of each dead letter up to ``_last_letter`` that was open when it was read."""
+        self._last_letter = 0
         self._cutoffs_of_other_prefixes: dict[str, datetime] = {}
         """Earlier cutoffs, by shard key, for rows that a consumer group needs under another ``key_prefix``."""
 
@@ -113,18 +117,18 @@ class CleanupStore:
 
         The consumer may have applied a republished copy, and only the inbox row stops a replay from applying it again.
         """
+        self._read_new_letters(connection)
+        return [row for row in rows if (row.consumer, row.event_id) in self._open_letters]
+
+    def _read_new_letters(self, connection: Connection) -> None:
+        """Add to ``_open_letters``. Event IDs have no index in this table, so each row is read once per cleanup."""
         c = self._db.tables.inbox_dead_letter.c
-        found: set[tuple[str, bytes]] = set()
-        for some in batched(rows, MAX_KEYS):
-            # Event IDs have no index in this table, so narrow the search by consumer and channel.
-            letters = select(c.consumer, c.event_id).where(
-                c.consumer.in_({row.consumer for row in some}),
-                c.channel.in_({row.channel for row in some}),
-                c.status.in_(("DEAD_LETTER", "PENDING")),
-                c.event_id.in_({row.event_id for row in some}),
+        letters = select(c.id, c.consumer, c.event_id, c.status).order_by(c.id).limit(_LETTERS_PER_QUERY)
+        while page := connection.execute(letters.where(c.id > self._last_letter)).all():
+            self._open_letters.update(
+                (letter.consumer, letter.event_id) for letter in page if letter.status in ("DEAD_LETTER", "PENDING")
             )
-            found.update((letter.consumer, letter.event_id) for letter in connection.execute(letters))
-        return [row for row in rows if (row.consumer, row.event_id) in found]
+            self._last_letter = page[-1].id
 
     def _still_in_outbox(self, connection: Connection, rows: Sequence[Row[Any]]) -> list[Row[Any]]:
         """Return the inbox rows whose events are still in the outbox, from which a repair could resend them.

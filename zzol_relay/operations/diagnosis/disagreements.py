@@ -120,12 +120,7 @@ def _different_values(running: Sequence[_Process]) -> Iterator[Finding]:
             continue
         problem = f"Processes disagree about {key}: {_format_by_value(key, by_value)}."
         effective = safest(key, by_value)
-        if key.endswith((".keep", ".durable")):
-            advice = (
-                "The value from the most recently started process applies. Finish the rollout, or set this option in"
-                " only one program."
-            )
-        elif effective is None:
+        if effective is None:
             advice = "Each process uses its own value. Finish the rollout, or give these processes the same value."
         else:
             problem += f" The safest value applies: {_format_value(key, effective)}."

@@ -86,9 +86,9 @@ commits in memory and in Redis, and checks in every transaction that they still 
 shard from the committed offset that the database now has (its oldest unacknowledged entry at that point). The inbox
 filters out duplicates.
 
-An entry without an outbox row waits until the worker has scanned it, and is skipped if it is listed. If the timeline
-doesn't advance for 35 minutes, the consumer stops waiting and handles the entry. A scan doesn't count if Redis lacked
-the entry at the time, which happens when the entry returns with an older copy or exists only in the consumer's memory.
+An entry without an outbox row waits until the worker has scanned it, and is skipped if it is listed. The wait has no
+time limit, because the worker may itself be waiting for ``database-restored``. A scan doesn't count if Redis lacked the
+entry at the time, which happens when the entry returns with an older copy or exists only in the consumer's memory.
 
 **Files**
 

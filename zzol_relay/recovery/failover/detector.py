@@ -57,7 +57,7 @@ _WAITS = {
     Step.WAIT_FOR_ORIGINAL: (
         "this database is an older copy of {tables} on {server}, and uses the same Redis. Events that reuse a"
         " sequence number from the original wait in the outbox. If this database replaces the original, run"
-        " 'zzol-relay database-restored', or wait 30 minutes. Otherwise, give it another key_prefix"
+        " 'zzol-relay database-restored'. Otherwise, give it another key_prefix"
     ),
 }
 

@@ -294,12 +294,12 @@ def next_step(
     ``waiting_since`` is when ``process`` first found the evidence.
 
     For example, the old primary's counter was last written at 10:00:00 and the lease lasts 3 seconds. A promoted
-    replica takes over at 10:00:03. A dump loaded at another address takes over at 10:30:00, or splits off as soon as
-    the old primary's counter is written again.
+    replica takes over at 10:00:03. A dump loaded at another address waits until an operator runs ``database-restored``,
+    or splits off as soon as the old primary's counter is written again.
     """
     if known.original is not None and known.original.at > waiting_since:
         return Step.SPLIT_OFF
-    if known.original is not None and now - known.original.at < ABSENCE_MS:
+    if known.original is not None:
         return Step.WAIT_FOR_ORIGINAL
     for counter in (*known.own_and_replaced, *known.dropped):
         # Don't wait if the counter came from our own server, which can't hold two versions of the same tables, or from

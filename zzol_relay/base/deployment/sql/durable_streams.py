@@ -9,7 +9,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Iterable
 
-from sqlalchemy import Connection, select, update
+from sqlalchemy import Connection, func, select, update
 
 from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.database.connections.connection import Database
@@ -27,9 +27,9 @@ class DurableStore:
         self._t = database.tables.layout
 
     def declare(self, streams: Iterable[Stream]) -> None:
-        """Store the streams' ``durable`` and ``keep`` options. Call ``LayoutStore.declare`` first to create the rows.
+        """Make streams durable and lengthen their ``keep``. Call ``LayoutStore.declare`` first to create the rows.
 
-        Unset options keep their stored values. Otherwise, a script or an old process in a rolling restart would
+        Less safe values are left to ``SettingsSync``. Otherwise, a script or an old process in a rolling restart would
         invalidate every client's epoch and let the cleanup delete their history.
         """
         t = self._t
@@ -39,10 +39,9 @@ class DurableStore:
             if stream.durable:
                 switch_on = change.where(t.c.durable_epoch.is_(None))
                 changes.append(switch_on.values(durable_epoch=new_epoch()))
-            elif stream.durable is not None:
-                changes.append(change.values(durable_epoch=None))
             if stream.keep is not None:
-                changes.append(change.values(keep_ms=round(stream.keep * 1000)))
+                keep_ms = round(stream.keep * 1000)
+                changes.append(change.where(func.coalesce(t.c.keep_ms, 0) < keep_ms).values(keep_ms=keep_ms))
 
         def work(connection: Connection) -> None:
             for each in changes:
@@ -50,6 +49,16 @@ class DurableStore:
 
         if changes:
             self._db.run("layouts", work)
+
+    def shorten_keep(self, stream: str, keep: float) -> None:
+        c = self._t.c
+        keep_ms = round(keep * 1000)
+        change = update(self._t).where(c.name == stream, c.keep_ms > keep_ms).values(keep_ms=keep_ms)
+        self._db.run("layouts", lambda connection: connection.execute(change))
+
+    def switch_off(self, stream: str) -> None:
+        change = update(self._t).where(self._t.c.name == stream).values(durable_epoch=None)
+        self._db.run("layouts", lambda connection: connection.execute(change))
 
     def epochs(self) -> dict[str, str]:
         """Return the epoch of each durable stream, keyed by stream name."""
