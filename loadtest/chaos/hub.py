@@ -56,8 +56,9 @@ async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
         return await relay.snapshot(channel, read)
 
     projection = project(relay)
+    rules = dict.fromkeys(relay.streams, Rules(subscribe="anyone", ephemeral=True))
     hub = relay.hub(
-        *relay.streams, tokens=TOKENS, anonymous=True, rules=dict.fromkeys(relay.streams, Rules(subscribe="anyone")),
+        *relay.streams, tokens=TOKENS, anonymous=True, rules=rules,
         snapshot=snapshot if "snapshots" in activities else None,
         publish=Forward("tap", allow=_allow), presence=True, limits=_LIMITS, default_stream="room",
     )  # fmt: skip

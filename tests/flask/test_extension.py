@@ -136,15 +136,23 @@ def test_concurrent_first_requests_start_one_listener(relay, create_app):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("mode", ["threading", "gevent"])
-def test_socketio_starts_it_even_if_initialized_later(mode, relay, create_app, caplog):
+def test_socketio_starts_it_even_if_initialized_later(relay, create_app):
     relay.listener("room")(lambda stream, entries: None)
     app = create_app()
-    socketio = SocketIO(app, async_mode=mode)
+    socketio = SocketIO(app, async_mode="threading")
     socketio.on_event("connect", lambda auth: None)
     socketio.test_client(app)
     assert relay.current.subscriptions()
-    assert ("without monkey patching" in caplog.text) == (mode == "gevent")
+
+
+@pytest.mark.extended
+def test_every_request_fails_under_gevent_without_monkey_patching(relay, create_app):
+    relay.listener("room")(lambda stream, entries: None)
+    app = create_app()
+    SocketIO(app, async_mode="gevent")
+    for _ in range(2):
+        with pytest.raises(ConfigurationError, match="gevent without monkey patching"):
+            app.test_client().get("/")
 
 
 @pytest.mark.extended

@@ -34,7 +34,8 @@ def start(site, serve):
 
     async def start(*calls, backend=None, room=None, **options):
         given = {"timeout": 20, **{name: site.url(name) for name in calls}, **(backend or {})}
-        rules = {"room": Rules(**{name: "backend" for name in calls if name in ("subscribe", "publish")}, **room or {})}
+        decided = {name: "backend" for name in calls if name in ("subscribe", "publish")}
+        rules = {"room": Rules(ephemeral=True, **decided, **room or {})}
         options = {"publish": Forward(), "rules": rules, **options}
         return await serve(backend=Backend(secret=SECRET, **given), **options)
 

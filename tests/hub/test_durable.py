@@ -778,7 +778,7 @@ async def test_a_crowd_in_one_channel_shares_its_pages(backend, outbox, no_check
 
 @pytest.mark.extended
 async def test_the_rules_of_a_stream_and_short_names(backend):
-    rules = {"room": Rules(history=2, show_sender=True, binary=True)}
+    rules = {"room": Rules(history=2, show_sender=True, binary=True, ephemeral=True)}
     server = await backend.serve(rules=rules, default_stream="room", publish=Forward())
     backend.record(1, 2, 3, 4)
     ann = await server.peer()

@@ -41,7 +41,8 @@ def polls(monkeypatch):
 @pytest.mark.extended
 @pytest.mark.parametrize("channel", ["room:A", "log:A"])
 async def test_the_event_before_a_kick_arrives_first(backend, polls, channel):
-    here, there = await backend.serve(), await backend.serve(kick_wait=60, publish=Forward())
+    rules = {"log": Rules(ephemeral=True)}
+    here, there = await backend.serve(), await backend.serve(kick_wait=60, publish=Forward(), rules=rules)
     kicks = {
         "a": lambda: here.hub.disconnect("a"),
         "b": lambda: here.hub.block("b"),

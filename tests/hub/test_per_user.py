@@ -1,5 +1,6 @@
 """The rule ``per_user``: each client gets only its own entry of one field. ``test_per_user_at_random`` plays games."""
 
+import asyncio
 import json
 from unittest.mock import Mock
 
@@ -13,6 +14,8 @@ from tests.support.site import Site
 from tests.support.waiting import until
 from tests.support.wire import Wire
 from zzol_relay import ConfigurationError, Entry
+from zzol_relay.app.internals import process_of
+from zzol_relay.base.effective_settings.sql import SettingsStore
 from zzol_relay.hub import Backend, Forward, RefusedError, Rules, Snapshot, per_user
 from zzol_relay.hub.rooms.publication import Renderer
 from zzol_relay.hub.rules import Rulebook
@@ -268,3 +271,24 @@ async def test_the_hands_count_for_the_limit_of_the_replay_buffer(serve, redis_c
     add(redis_client, "A", *[{"hands": {"ann": "x" * 3000}}] * 10)
     await eve.has(*[{"hands": {}}] * 10)
     assert len(server.hub._rooms.get("room:A").buffer.publications) == 3
+
+
+@pytest.mark.parametrize("own_field", [None, "cards"])
+@pytest.mark.parametrize("source", ["database", "running hub"])
+async def test_a_hub_without_the_rule_filters_from_its_start(serve, redis_client, source, own_field):
+    ruled = await serve(rules=RULES if source == "running hub" else {})
+    if source == "database":
+        store = SettingsStore(process_of(ruled.relay).database, ruled.relay.settings)
+        store.store(store.read(), {"streams.room.per_user": "hands"})
+    else:
+        await ruled.relay.__aenter__()
+        await asyncio.to_thread(ruled.relay.beat)
+    add(redis_client, "A", DEALT)
+    server = await serve(rules={"room": Rules(per_user=own_field)}, snapshot=lambda member: Snapshot(DEALT))
+    ann = await server.peer()
+    assert "bob" not in (await ann.subscribe())["data"]["hands"]
+    history = await ann.ask("history", channel="room:A", limit=-1)
+    assert [each["data"] for each in history["publications"]] == [FOR_ANN]
+    server.hub.send("room:A", DEALT)
+    add(redis_client, "A", {"was": DEALT})
+    await ann.has(FOR_OTHERS if own_field else FOR_ANN, {"was": FOR_OTHERS})

@@ -195,9 +195,8 @@ async def test_status_shows_both_and_forgets_a_name_that_proves_right(serve, sql
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("name", ["", "data.hands"])
-def test_serve_warns_of_the_name_in_its_file(cli_env, tmp_path, sqlite_engine, make_relay, name):
-
+def test_serve_warns_of_the_name_in_its_file(cli_env, tmp_path, sqlite_engine, make_relay):
+    name = "data.hands"
     (tmp_path / "relay.toml").write_text(f'[streams.room]\nper_user = "{name}"')
     checked = run_cli("serve", "--check", "--config", str(tmp_path / "relay.toml"), ZZOL_TOKEN_KEY="k3" * 20, **cli_env)
     assert any("per_user of room" in line and "warn" in line for line in checked.out.splitlines()), checked

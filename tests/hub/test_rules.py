@@ -7,7 +7,7 @@ import pytest
 from tests.support.hub import TOKENS, add
 from tests.support.waiting import until
 from tests.support.wire import Wire
-from zzol_relay import ConfigurationError
+from zzol_relay import ConfigurationError, Stream
 from zzol_relay.hub import Forward, Rules
 
 
@@ -99,6 +99,20 @@ async def test_a_key_with_the_private_prefix_needs_a_token_that_allows_it(serve,
     assert "code" not in await ann.ask("subscribe", channel="_A", token=TOKENS.issue("ann", channel="_A"))
     await server.hub.subscribe("_B", "ann")
     await until(lambda: server.hub.members("_B"))
+
+
+async def test_a_durable_stream_takes_clients_messages_only_if_they_are_ephemeral(serve, sqlite_engine, make_relay):
+    async with make_relay(sqlite_engine, [Stream(name="room", shards=2, durable=True)], start=False) as relay:
+        with pytest.raises(ConfigurationError, match=r"'room' is durable.*Record them.*ephemeral"):
+            relay.hub("room", tokens=TOKENS, publish=Forward())
+        relay.hub("room", tokens=TOKENS, publish=Forward(), rules={"room": Rules(publish="nobody")})
+        relay.hub("room", tokens=TOKENS, publish=lambda member, data: None)
+        ann = await (await serve(relay=relay, publish=Forward(), rules={"room": Rules(ephemeral=True)})).peer("A")
+        # This hub doesn't declare the stream as durable, so only the database can tell it.
+        bob = await (await serve(publish=Forward())).peer("A", user="bob")
+        assert (await bob.ask("publish", channel="room:A", data=1))["code"] == 108
+        assert await ann.ask("publish", channel="room:A", data=2) == {}
+        await ann.has(2)
 
 
 async def test_beyond_the_history_size_a_client_does_not_recover(serve, redis_client):

@@ -59,11 +59,15 @@ async def test_a_player_joins_with_the_state_and_plays(serve, engine, tmp_path):
             assert (await until(lambda: len(got) >= 2, 60), got) == (None, [[1], 2])
             assert (await client.rpc("move", 3)).data == "ann"
             await until(lambda: len(got) >= 3, 60)
-            await room.publish(4)
+            cursor = client.new_subscription("cursor:A", events=Events())
+            site.answers["subscribe"] = {"result": {"data": "cursors"}}
+            await cursor.subscribe()
             await until(lambda: len(got) >= 4, 60)
+            await cursor.publish(4)
+            await until(lambda: len(got) >= 5, 60)
         finally:
             await client.disconnect()
-    assert got == [[1], 2, 3, 4]
+    assert got == [[1], 2, 3, "cursors", 4]
     assert {each.headers["X-Zzol-Secret"] for each in site.seen} == {SECRET}
 
 

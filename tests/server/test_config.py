@@ -33,6 +33,8 @@ NO_DATABASE = f"mysql+pymysql://app:hunter2@{NOBODY}/game"
         ('default_stream = "chat"' + ROOM, "default_stream: 'chat' is not one of the streams (room)"),
         (ROOM + 'without_subscription = ["rpc"]', "[streams.room]: without_subscription: 'rpc' is not known"),
         (ROOM + "shard = 2", "did you mean 'shards'"),
+        (ROOM + 'durable = true\npublish = "user"', "set the stream's rule ephemeral to true"),
+        (ROOM + 'per_user = ""', "per_user is empty"),
         (ROOM + 'durable = "always"', "[streams.room]: durable: 'always' is neither true nor false"),
         (ROOM + 'keep = "for ever"', "[streams.room]: keep: 'for ever' is not a duration"),
         (ROOM + "origins = []", "move 'origins' to the top"),

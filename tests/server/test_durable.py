@@ -24,6 +24,10 @@ poll_interval = 0.1
 subscribe = "user"
 durable = true
 keep = "7d"
+[streams.mixed]
+durable = true
+ephemeral = true
+keep = "7d"
 [limits]
 replay_entries = 20
 """
@@ -55,13 +59,14 @@ async def join(server, position):
 @pytest.mark.extended
 def test_history_pages_through_the_outbox(serve, server_env, engine, redis_client, tmp_path):
     server = serve(CONFIG)
-    assert column(engine, "SELECT keep_ms FROM zzol_relay_stream") == [7 * 24 * 3600 * 1000]
+    assert column(engine, "SELECT DISTINCT keep_ms FROM zzol_relay_stream") == [7 * 24 * 3600 * 1000]
     assert "durable for 7 d" in run_cli("serve", "--check", "--config", str(tmp_path / "relay.toml"), **server_env).out
     commit(engine, *range(1, 51))
     wait_until(lambda: statuses(engine) == {"PUBLISHED": 50}, 60)
     epoch = load(engine)[1]["epoch"]
     published = server.post("publish", {"channel": "room:A", "data": "live only"}).json()
-    assert published == {"result": {}}
+    assert (published["error"]["code"], "zzol_record" in published["error"]["message"]) == (108, True)
+    assert server.post("publish", {"channel": "mixed:A", "data": "live only"}).json() == {"result": {}}
     redis_client.flushall()
 
     def pages(**request):

@@ -31,6 +31,7 @@ from zzol_relay.direct.redis.guard import Guards
 from zzol_relay.direct.redis.publisher import STALL_TIMEOUT_SECONDS, DirectPublisher, SyncDirectPublisher
 from zzol_relay.direct.requests import Requests
 from zzol_relay.hub.callback_timer import with_timers
+from zzol_relay.hub.private_fields import PrivateFields
 from zzol_relay.hub.sql.channel_log import ChannelLog
 from zzol_relay.hub.sql.visits import VisitStore
 from zzol_relay.projections import Projection
@@ -267,7 +268,7 @@ class RealTime(Part):
         durable = [feed.stream for feed in feeds if self._streams[feed.stream].durable]
         options["rules"].check_record_joins(self._streams)
         for stream, rules in options["rules"].by_stream.items():
-            callbacks.check_rules(stream, rules)
+            callbacks.check_rules(stream, rules, durable=stream in durable)
         private = {stream: each.per_user for stream, each in options["rules"].by_stream.items() if each.per_user}
         warnings = {stream: self._check_per_user(stream, field, callbacks) for stream, field in private.items()}
         callbacks = dataclasses.replace(callbacks, inputs=self._input_readers(inputs, callbacks, options["rules"]))
@@ -287,6 +288,9 @@ class RealTime(Part):
                 for stream, field in private.items()
                 for name, data_type in self._event_types.events.get(stream, {}).items()
             },
+            private_fields=PrivateFields(
+                self._database, self._settings, lambda: [each.per_user for each in self._running_hubs.copy()]
+            ),
             visits=hubs.Visits(VisitStore(self._database, self._key_of)),
             lifecycle=_HubLifecycle(
                 per_user, self._on_hub_state_change, self._running_hubs, self.draining_hubs, self.hub_loops

@@ -67,7 +67,7 @@ def serve(
     require_variables([values.get(name) for name in SERVER_KEYS])
     names = stream or []
     more = {name: _OPEN_STREAM if dev else {} for name in names}
-    config = load_config(values, {"room": _OPEN_STREAM | {"durable": True}, **more} if dev else more)
+    config = load_config(values, {"room": _OPEN_STREAM | {"durable": True, "ephemeral": True}, **more} if dev else more)
     with private_servers(settings, config) if dev else contextlib.nullcontext(settings) as settings:
         serve_checks.validate(settings, config, dev)
         options.start_logging("warning" if check or dev else "info")

@@ -16,13 +16,12 @@ from zzol_relay.cli.check import check_servers
 from zzol_relay.cli.context import make_relay
 from zzol_relay.cli.failures import Exit, explain
 from zzol_relay.cli.output import print_table
-from zzol_relay.hub.per_user_validation import empty_name_warning, field_name_warning
+from zzol_relay.hub.per_user_validation import field_name_warning
 from zzol_relay.operations.formatting import format_duration
 from zzol_relay.server import schema
 from zzol_relay.server.backend_checks import check_backends
 from zzol_relay.server.config import (
     Config,
-    LoadedConfig,
     api_keys,
     backend_of,
     client_tokens,
@@ -59,7 +58,7 @@ def validate(settings: Settings, config: Config, dev: bool) -> None:
         raise ConfigurationError(". Also, ".join(wrong))
 
 
-def report(settings: Settings, config: LoadedConfig, *, dev: bool) -> None:
+def report(settings: Settings, config: Config, *, dev: bool) -> None:
     checks = []
     for name, stream in config.streams.items():
         rules = f"subscribe: {stream.subscribe}, publish: {stream.publish}"
@@ -67,8 +66,6 @@ def report(settings: Settings, config: LoadedConfig, *, dev: bool) -> None:
             rules += f", durable for {format_duration(max(stream.keep or 0, settings.retention))}"
         checks.append(Check(f"stream {name}", "ok", rules))
         suspicion = None if stream.per_user is None else field_name_warning(name, stream.per_user)
-        if name in config.with_empty_per_user:
-            suspicion = empty_name_warning(name)
         if suspicion is not None:
             checks.append(
                 Check(f"per_user of {name}", "warn", suspicion, "name one field at the top level of the data")

@@ -15,7 +15,7 @@ To read the code, begin with ``events``. Throughout this package, a ``wrapper`` 
 - Hub: ``asgi`` serves the hub, and authenticates clients with ``handshakes``, ``hub_users``, ``sessions`` and
   ``logins``.
 - Connections: ``threads`` cleans up connections on consumer and hub threads. ``replicas`` handles routers that send
-  reads to a replica.
+  reads to a replica, and ``consistent_reads`` makes a state match its position.
 - Django Channels: ``channels`` is the channel layer, and ``callers`` finds the transaction that a send belongs to.
 - Tools: ``management`` contains the commands, ``tables`` supports ``migrate`` and ``flush``, ``checks`` adds system
   checks, ``dashboard`` is a view, and ``testing`` provides test helpers.

@@ -80,6 +80,9 @@ class Lifecycle:
             return wsgi_app(environ, start_response)
 
         def make_context(environ: dict[str, Any]) -> Any:
+            # Every view and Socket.IO handler gets here. At startup, it would be too early: a server may still patch.
+            if self._listeners and not app.testing:
+                _require_monkey_patching(app)
             # If Flask-SocketIO is initialized after us, its middleware does not call ours.
             is_socketio_event = "flask.app" in environ
             if is_socketio_event and not app.testing:
@@ -136,8 +139,6 @@ class Lifecycle:
                 self._engine.dispose(close=False)
             # stop() may have been called since the check.
             process.start(restart=False)
-        if self._listeners:
-            _warn_if_not_patched(self.app)
         for declared in self._listeners:
             listener: Listener = in_app_context(self.app, declared.listener)
             socketio = self.app.extensions.get("socketio")
@@ -165,8 +166,8 @@ class Lifecycle:
         _listening[key] = self.relay
 
 
-def _warn_if_not_patched(app: Flask) -> None:
-    """Warn if Flask-SocketIO uses greenlets without monkey patching.
+def _require_monkey_patching(app: Flask) -> None:
+    """Raise ``ConfigurationError`` if Flask-SocketIO uses greenlets without monkey patching.
 
     It picks gevent or eventlet whenever one is installed, and their queues aren't safe to use from native threads.
     """
@@ -179,10 +180,9 @@ def _warn_if_not_patched(app: Flask) -> None:
     else:
         return
     if not is_patched:
-        _log.warning(
-            "Flask-SocketIO uses greenlets without monkey patching, so what a listener emits can be late or lost;"
-            ' patch at the top of your program, or pass async_mode="threading" to SocketIO',
-            extra={"async_mode": mode},
+        raise ConfigurationError(
+            f"Flask-SocketIO uses {mode} without monkey patching, so clients would get events late or never;"
+            ' patch at the top of your program, or pass async_mode="threading" to SocketIO'
         )
 
 

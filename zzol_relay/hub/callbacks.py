@@ -15,7 +15,7 @@ from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.forwarding import Forward
 from zzol_relay.hub.rooms.publication import Render
 from zzol_relay.hub.rooms.snapshot import Snapshot
-from zzol_relay.hub.rules import Rules
+from zzol_relay.hub.rules import Rules, not_kept
 
 T = TypeVar("T")
 
@@ -52,8 +52,11 @@ class Callbacks:
     def __post_init__(self) -> None:
         refuse_async(unsubscribe=self.unsubscribe, send=self.send, render=self.render)
 
-    def check_rules(self, stream: str, rules: Rules) -> None:
+    def check_rules(self, stream: str, rules: Rules, *, durable: bool) -> None:
         """Raise ``ConfigurationError`` if the stream's rules and these callbacks don't fit together."""
+        is_forwarded = isinstance(self.publish, Forward) and "nobody" not in (rules.publish, rules.subscribe)
+        if durable and is_forwarded and not rules.ephemeral:
+            raise ConfigurationError(f'{not_kept(stream)}. If clients need not publish there, set publish to "nobody"')
         if self.subscribe is None:
             return
         if rules.subscribe is None and not isinstance(self.subscribe, DecidesAlone):

@@ -74,6 +74,7 @@ class Commands:
         self._server_subscriptions = server_subscriptions
         self._authenticator = authenticator
         self._rooms = rooms
+        self._log_reader = rooms.durable.reader
         self._rules = rooms.rules
         self._membership = membership
         self._presence = presence
@@ -183,6 +184,8 @@ class Commands:
         original = request
         if self._backend_decides(request.channel):
             member = self._publisher(client, request)
+            if self._forwarder is not None:
+                self._rooms.check_accepts_direct(member.channel)
             if (read := self._input_reader(member)) is not None:
                 # Validate the input before sending it to the backend.
                 model_of(request, self._limits.max_data, read)
@@ -208,7 +211,9 @@ class Commands:
     def forward(self, client: Client, request: Request, id_: int, on_end: OnEnd) -> Forwarded:
         assert self._forwarder is not None
         member = self._publisher(client, request)
-        # This is a hot path, so skip the call if the hub has no input models.
+        # This is a hot path, so skip the calls if there are no durable streams, or no input models.
+        if self._log_reader.epochs and not member.rules.ephemeral:
+            self._rooms.check_accepts_direct(member.channel)
         if self._inputs:
             request = self._to_forward(member, request)
         return self._forwarder.forward(member, request, id_, on_end)

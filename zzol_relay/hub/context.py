@@ -11,6 +11,7 @@ from zzol_relay.base.telemetry import Observer
 from zzol_relay.hub.forwarding import PublishJson
 from zzol_relay.hub.per_user import OtherKeys
 from zzol_relay.hub.presence.visits import Visits
+from zzol_relay.hub.private_fields import PrivateFields
 from zzol_relay.hub.rooms.shard import ReadStoredEpoch
 from zzol_relay.hub.sql.channel_log import ChannelLog
 
@@ -42,5 +43,6 @@ class HubContext:
     durable_streams: Collection[str]
     """The hub's streams that this process declares as durable."""
     other_private_keys: OtherKeys
+    private_fields: PrivateFields
     visits: Visits
     lifecycle: LifecycleListener

@@ -32,7 +32,8 @@ class Forward:
         relay.hub("room", tokens=tokens, publish=Forward())
 
     Each event's ``sender`` is the member who published it. The data is forwarded unchanged, unless the stream has an
-    input model, in which case the event contains the validated model's JSON.
+    input model, in which case the event contains the validated model's JSON. The events aren't recorded, so a durable
+    stream needs ``Rules(ephemeral=True)``, or ``Rules(publish="nobody")``.
 
     Args:
         type: The event type. Choose one that your backend doesn't use, so that clients can't forge backend events.

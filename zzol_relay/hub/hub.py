@@ -128,6 +128,7 @@ class Hub:
         self.streams = tuple(feed.stream for feed in feeds)
         self.draining = False
         self._lifecycle = context.lifecycle
+        self._private_fields = context.private_fields
         self._origins = checked_origins(origins)
         self._warnings = RefusalWarnings()
         self._clients: dict[str, Client] = {}
@@ -253,12 +254,14 @@ class Hub:
         self.draining = False
         self._calls.start()
         self._directives.start()
+        await self._private_fields.read()
+        self._filter_private_fields()
         await self._rooms.start()
         await _try_to("register the hub", self._register)
         loops: list[tuple[str, Callable[[], Awaitable[None]], float]] = [
             ("hub", self._maintenance.check, self._maintenance.interval),
             ("hub positions", self._maintenance.record_quiet_rooms, self.limits.position_interval),
-            ("hub outbox", self._rooms.durable.check, CHECK_INTERVAL_SECONDS),
+            ("hub outbox", self._follow_database, CHECK_INTERVAL_SECONDS),
             ("hub presence", self._presence.wait_and_write, 0.0),
             ("hub announcements", functools.partial(self._presence.follow, self._directives.received), 0.0),
             ("hub orders", self._directives.check, directives.CHECK_INTERVAL_SECONDS),
@@ -283,6 +286,14 @@ class Hub:
         task = self._supervisor.start_task(loop, name=f"zzol-relay-{name}", is_needed=lambda task: task in self._tasks)
         self._tasks.append(task)
         return task
+
+    async def _follow_database(self) -> None:
+        self._filter_private_fields()
+        await self._rooms.durable.check()
+
+    def _filter_private_fields(self) -> None:
+        for stream in self.streams:
+            self._rooms.filter_fields(stream, self._private_fields.of(stream))
 
     async def _register(self) -> None:
         await self._presence.write()
@@ -913,6 +924,11 @@ def full_channel_name(hub: Hub, name: str) -> str:
 def check_channel(hub: Hub, name: str) -> None:
     """Raise ``RefusedError`` if the hub does not serve the channel."""
     hub._rooms.shard_of(full_channel_name(hub, name))
+
+
+def check_accepts_direct(hub: Hub, channel: str) -> None:
+    """Raise ``RefusedError`` if the channel's stream is durable and lacks ``Rules.ephemeral``."""
+    hub._rooms.check_accepts_direct(channel)
 
 
 def _subprotocol_from_query(query: str) -> str | None:

@@ -268,6 +268,8 @@ class Membership:
             # In the meantime, the server subscribed the client, or the client used the other (short or full) name.
             raise RefusedError("already subscribed", ErrorCode.ALREADY_SUBSCRIBED)
         self.check_not_barred(member)
+        if member.rules is not self._rooms.rules.of(member.channel):
+            raise try_again("the stream's rules have changed; try again")
         if member.revoked:
             raise try_again("the token has changed; try again")
         if member not in self._entering.get(member.channel, ()):

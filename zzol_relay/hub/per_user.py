@@ -121,11 +121,18 @@ def for_user(spectators_view: bytes, shares: Shares | None, user: str) -> bytes:
     return spectators_view.removesuffix(_END) + shares[user] + _END
 
 
-def view(data: bytes, field: str | None, user: str) -> bytes:
+def view(data: bytes, field: str | None, user: str, other_fields: Sequence[str] = ()) -> bytes:
     """Return the data that ``user`` may see. ``field`` is None if the stream has no ``per_user`` rule."""
     if field is None:
         return data
-    return for_user(*for_spectators(data, field), user)
+    return for_user(*for_spectators(withheld(data, other_fields), field), user)
+
+
+def withheld(data: bytes, fields: Sequence[str]) -> bytes:
+    """Return the data without anyone's share of these fields."""
+    for field in fields:
+        data, _ = for_spectators(data, field)
+    return data
 
 
 def is_double_encoded(data: bytes, field: str) -> bool:

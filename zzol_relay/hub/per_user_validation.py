@@ -35,11 +35,6 @@ _MAX_NAME = 100
 ADVICE = "Set per_user to the exact name of one field at the top level of the data."
 
 
-def empty_name_warning(stream: str) -> str:
-    """Return the warning for an empty field name, which can only come from the ``serve`` configuration file."""
-    return f"per_user of {stream!r} is empty, so the stream has no such rule, and every client gets all data"
-
-
 def field_name_warning(stream: str, field: str) -> str | None:
     """Return a warning if the field name looks like a mistake, or None. Used for streams without declared types."""
     flaw = name_problem(field)
@@ -76,7 +71,7 @@ class PerUserValidator:
 
     def sample_event(self, stream: str, event_type: str, data: bytes, *, had_field: bool) -> None:
         """Sample an event's rendered JSON. ``had_field`` means that the private field was removed before rendering."""
-        if self._should_sample(stream, event_type):
+        if stream in self._fields and self._should_sample(stream, event_type):
             self._inspect(stream, event_type, data, had_field)
 
     def sample_snapshot(self, channel: str, data: Any) -> None:

@@ -45,6 +45,10 @@ class Rules:
     """
     publish: Publishers | None = None
     """Which members may publish. Their messages go to the hub's ``publish`` handler, which may still refuse them."""
+    ephemeral: bool = False
+    """Whether a durable stream accepts messages from ``Forward`` and the HTTP API. They aren't recorded, so only
+    connected clients receive them, and they are missing from recovery and the history.
+    """
     presence: bool | None = None
     """Whether clients may list a channel's members."""
     joins: Joins | None = None
@@ -76,8 +80,8 @@ class Rules:
     """
     per_user: str | None = None
     """The name of a top-level data field that maps user IDs to private data. Each client receives only its own user's
-    data. Events are stored unfiltered, so a hub without this rule reveals everyone's data, including in past events. To
-    remove the rule or rename the field safely, follow docs/clients/private-data.md.
+    data. A hub without this rule filters the field too, once the deployment's other hubs or its database name it. To
+    remove the rule or rename the field, follow docs/clients/private-data.md.
     """
 
     def __post_init__(self) -> None:
@@ -119,6 +123,27 @@ class Rules:
         return None
 
 
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class _AdoptedRules(Rules):
+    """A stream's rules, extended by the ``per_user`` fields of the deployment's other hubs."""
+
+    other_fields: tuple[str, ...]
+
+
+def other_private_fields(rules: Rules) -> tuple[str, ...]:
+    """Return the fields that are private besides ``rules.per_user``, because other hubs use those names."""
+    return rules.other_fields if isinstance(rules, _AdoptedRules) else ()
+
+
+def not_kept(stream: str) -> str:
+    """Explain why a durable stream without ``Rules.ephemeral`` refuses a direct event."""
+    return (
+        f"the stream {stream!r} is durable, but published messages are not recorded, so its history and recovery would"
+        " lack them. Record them instead: send them to your backend with rpc, and call record() or zzol_record there."
+        " If only connected clients need them, set the stream's rule ephemeral to true"
+    )
+
+
 def satisfies_rule(who: Subscribers, user: str, granted: bool) -> bool:
     """Return whether a user satisfies the rule ``who``. ``granted`` means that a token allows the channel."""
     return who == "anyone" or (who == "user" and bool(user)) or (who == "token" and granted)
@@ -149,6 +174,20 @@ class Rulebook:
         self.by_stream = {
             stream: _with_hub_defaults(rules.get(stream) or Rules(), presence, self.binary) for stream in streams
         }
+        self._configured = self.by_stream.copy()
+
+    def adopt(self, stream: str, private_fields: Set[str]) -> bool:
+        """Filter these fields as well as the configured one. Return whether that changes the stream's rules."""
+        rules = self._configured[stream]
+        missing = sorted(private_fields - {rules.per_user})
+        if missing:
+            field, *others = [rules.per_user, *missing] if rules.per_user else missing
+            values = dataclasses.asdict(rules) | {"per_user": field, "binary": False}
+            rules = _AdoptedRules(**values, other_fields=tuple(others))
+        if rules == self.by_stream[stream]:
+            return False
+        self.by_stream[stream] = rules
+        return True
 
     def channel(self, name: str) -> str:
         """Prefix a bare key with the default stream, if there is one: ``lobby`` becomes ``STREAM:lobby``."""

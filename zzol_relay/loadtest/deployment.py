@@ -138,7 +138,7 @@ def private_deployment(plan: LoadPlan) -> Iterator[Deployment]:
     Raises ``EmbeddedServiceError`` if a required program is missing, or ``PlanError`` if the options are invalid.
     """
     private = plan.private
-    stream = {"publish": "user", "durable": private.durable}
+    stream = {"publish": "user", "durable": private.durable, "ephemeral": True}
     config = load_config({"streams": {plan.stream: stream}}, {})
     with contextlib.ExitStack() as exits:
         redis = exits.enter_context(RedisServer(config=REDIS_AOF_CONFIG))

@@ -21,7 +21,7 @@ from zzol_relay.base.events.data import JsonText
 from zzol_relay.base.events.event import MAX_TYPE, Event, validate_channel, validate_name
 from zzol_relay.base.log import get_logger
 from zzol_relay.hub import Hub, RefusedError
-from zzol_relay.hub.hub import full_channel_name
+from zzol_relay.hub.hub import check_accepts_direct, full_channel_name
 from zzol_relay.server.client_calls import CLIENT_REQUESTS, ClientCalls, GivenPosition
 from zzol_relay.server.config import Config
 
@@ -154,6 +154,7 @@ class Calls(ClientCalls):
 
     async def _publish(self, name: str, message: Message, data: JsonText | bytes) -> Reply:
         channel = self._channel(name)
+        check_accepts_direct(self._hub, channel)
         if len(message.b64data or message.data) > _SMALL_EVENT_BYTES:
             async with self._large_event_slots:
                 entry_id = await self._send(channel, message, data)

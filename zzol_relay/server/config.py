@@ -18,7 +18,7 @@ from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.consumers.webhooks.requests import Webhook
 from zzol_relay.hub import Backend, Limits, Tokens
 from zzol_relay.hub.backend.calls import check_backend
-from zzol_relay.hub.rules import HistorySize, Joins, Publishers, Rulebook, Rules, Subscribers
+from zzol_relay.hub.rules import HistorySize, Joins, Publishers, Rulebook, Rules, Subscribers, not_kept
 from zzol_relay.hub.wire.origins import checked_origins
 from zzol_relay.outbox.recurring.schedule import Schedule, read_schedules
 from zzol_relay.server.webhooks import ServedWebhook, load_webhook
@@ -34,6 +34,7 @@ class ServedStream(Stream, frozen=True, kw_only=True):
 
     subscribe: Subscribers = "token"
     publish: Publishers = "nobody"
+    ephemeral: bool = False
     presence: bool | None = None
     joins: Joins | None = None
     record_joins: str | None = None
@@ -88,24 +89,19 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         return {name: stream.rules for name, stream in self.streams.items()}
 
 
-class LoadedConfig(Config, frozen=True, kw_only=True):
-    """A ``Config`` with the details that parsing the file would otherwise lose."""
-
-    with_empty_per_user: frozenset[str] = frozenset()
-    """Streams configured with ``per_user = ""``. An empty value sets no rule, so the server warns about it."""
-
-
-def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> LoadedConfig:
+def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> Config:
     """Validate ``values`` and build the configuration, adding any ``more_streams`` that it doesn't already define."""
     streams = {}
-    with_empty_per_user = set()
     for name, table in {**more_streams, **_table("[streams.NAME]", values.get("streams", {}))}.items():
         where = f"[streams.{name}]"
         check_names(where, _table(where, table), set(ServedStream.__struct_fields__) - {"name"})
         stream = ServedStream(**_converted(f"{where}: ", {**table, "name": name}, ServedStream))
         streams[stream.name] = stream
         if table.get("per_user") == "":
-            with_empty_per_user.add(stream.name)
+            # An empty value would set no rule, and every client would get everyone's private data.
+            raise ConfigurationError(f'{where}: per_user is empty; name a field, such as "hands", or remove the line')
+        if stream.durable and "nobody" not in (stream.publish, stream.subscribe) and not stream.ephemeral:
+            raise ConfigurationError(f"{where}: {not_kept(stream.name)}")
     if not streams:
         raise ConfigurationError("there is no stream: add [streams.room] to the file of --config, or use --stream room")
     webhooks = {}
@@ -127,14 +123,13 @@ def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> L
     if backend.keys() & {"secret", "secret_file"}:
         raise ConfigurationError("[backend]: write the secret as backend_secret(_file), above the first [table]")
     check_names("[backend]", backend, {field.name for field in dataclasses.fields(Backend)} - {"secret"})
-    config = LoadedConfig(
+    config = Config(
         **_converted("", plain, Config),
         backend=backend,
         streams=streams,
         webhooks=webhooks,
         recurring=read_schedules("[[recurring]]", _with_plain_floats(values.get("recurring", ())), streams),
         limits=ServerLimits(**limits),
-        with_empty_per_user=frozenset(with_empty_per_user),
     )
     checked_origins(config.origins)
     rules = Rulebook(streams, config.rules, config.default_stream, presence=config.presence, binary=config.binary)

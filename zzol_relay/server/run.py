@@ -28,14 +28,12 @@ from zzol_relay.base.listening import http_url, listen
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.signals import DUPLICATE_WINDOW_SECONDS, STOP_SIGNALS
 from zzol_relay.hub import Forward, Hub
-from zzol_relay.hub.hub import per_user_validator_of
-from zzol_relay.hub.per_user_validation import empty_name_warning
 from zzol_relay.metrics import Metrics
 from zzol_relay.probes import serve_probes
 from zzol_relay.server import garbage
 from zzol_relay.server.api import Api
 from zzol_relay.server.calls import Calls
-from zzol_relay.server.config import LoadedConfig, api_keys, backend_of, client_tokens, has_dashboard
+from zzol_relay.server.config import Config, api_keys, backend_of, client_tokens, has_dashboard
 from zzol_relay.server.dev import DevPage
 from zzol_relay.server.listener import Listener
 from zzol_relay.server.trimming import trimming
@@ -48,7 +46,7 @@ _STOP_TIMEOUT_SECONDS = 25.0
 _SWITCH_INTERVAL_SECONDS = 0.0005
 
 
-def run(settings: Settings, config: LoadedConfig, *, dev: bool) -> None:
+def run(settings: Settings, config: Config, *, dev: bool) -> None:
     """Serve until SIGTERM or SIGINT."""
     for name in ("uvicorn.error", "websockets.server"):
         # At INFO, these loggers report every connection.
@@ -58,7 +56,7 @@ def run(settings: Settings, config: LoadedConfig, *, dev: bool) -> None:
     uvloop.run(_serve(settings, config, dev))
 
 
-async def _serve(settings: Settings, config: LoadedConfig, dev: bool) -> None:
+async def _serve(settings: Settings, config: Config, dev: bool) -> None:
     stopping = _stop_on_signal()
     relay = Relay(settings.database_url, config.streams.values(), settings=settings)
     declare_webhooks(relay, config.webhooks)
@@ -105,8 +103,8 @@ async def _serve(settings: Settings, config: LoadedConfig, dev: bool) -> None:
             listener.should_exit = True
 
 
-def _make_hub(relay: Relay, config: LoadedConfig, dev: bool) -> Hub:
-    hub = relay.hub(
+def _make_hub(relay: Relay, config: Config, dev: bool) -> Hub:
+    return relay.hub(
         *config.streams,
         tokens=client_tokens(relay.settings, config, dev=dev),
         backend=backend_of(relay.settings, config),
@@ -120,9 +118,6 @@ def _make_hub(relay: Relay, config: LoadedConfig, dev: bool) -> Hub:
         default_stream=config.default_stream,
         limits=config.limits,
     )
-    for stream in sorted(config.with_empty_per_user):
-        per_user_validator_of(hub).warn_of_name(stream, empty_name_warning(stream))
-    return hub
 
 
 def _routes(relay: Relay, api: Api, dev: bool) -> list[BaseRoute]:

@@ -27,7 +27,7 @@ from zzol_relay.hub.per_user_validation import PerUserValidator
 from zzol_relay.hub.refusals import check_not_expired
 from zzol_relay.hub.rooms.publication import publication_of
 from zzol_relay.hub.rooms.room import Room
-from zzol_relay.hub.rules import Rulebook, Rules
+from zzol_relay.hub.rules import Rulebook, Rules, other_private_fields
 from zzol_relay.hub.wire.protocol import Request, as_json
 
 
@@ -54,7 +54,9 @@ class _Result(msgspec.Struct):
         if field is None:
             return self.for_client(member.client)
         content = self.content(binary=False)
-        return {} if content is None else {"data": Raw(per_user.view(content, field, member.user))}
+        if content is None:
+            return {}
+        return {"data": Raw(per_user.view(content, field, member.user, other_private_fields(member.rules)))}
 
 
 class _Published(_Result):

@@ -35,6 +35,7 @@ from zzol_relay.hub.membership import Membership
 from zzol_relay.hub.redis.user_table import UserTable
 from zzol_relay.hub.rooms.rooms import Rooms
 from zzol_relay.hub.rooms.start import DIRECTIVE_FROM_START
+from zzol_relay.hub.rules import other_private_fields
 from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError, name_of
 from zzol_relay.hub.wire.connection import Connection, Frames
 from zzol_relay.hub.wire.protocol import Reply, Request, as_json
@@ -358,7 +359,8 @@ class ServerSubscriptions:
             self._renewable.add(member)
         given: Reply = {}
         if options.data is not None:
-            given["data"] = Raw(per_user.view(as_json(options.data), member.rules.per_user, member.user))
+            others = other_private_fields(member.rules)
+            given["data"] = Raw(per_user.view(as_json(options.data), member.rules.per_user, member.user, others))
 
         def reply_unless_ended(result: Reply) -> None:
             # The member joins right after this call, with no await in between.

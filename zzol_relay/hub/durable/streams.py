@@ -57,6 +57,10 @@ class DurableStreams:
         """Return the stream's epoch, or None if the stream isn't durable."""
         return (self.reader.epochs or {}).get(stream)
 
+    def __contains__(self, stream: str) -> bool:
+        """Return whether this process or the database declares the stream as durable."""
+        return stream in self._declared or stream in (self.reader.epochs or ())
+
     async def confirm(self, stream: str, claimed: str = "") -> None:
         """Refresh the epochs if a client ``claimed`` a different durable epoch.
 

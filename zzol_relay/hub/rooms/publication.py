@@ -12,7 +12,7 @@ import zzol_relay.hub.per_user as per_user
 from zzol_relay.base.background.user_code import CALLBACK_ERRORS
 from zzol_relay.base.errors import ConfigurationError, RelayError
 from zzol_relay.base.events.direct_fields import stored_form
-from zzol_relay.base.log import get_logger
+from zzol_relay.base.log import Once, get_logger
 from zzol_relay.base.redis.entry import (
     Entry,
     former_ids,
@@ -24,10 +24,11 @@ from zzol_relay.base.redis.entry import (
 )
 from zzol_relay.base.reporting.tracebacks import redacting_exc_info
 from zzol_relay.base.telemetry import HubRenderFailed, Observer
+from zzol_relay.hub.adapter_events import ADAPTER_TYPES, is_adapter_event
 from zzol_relay.hub.per_user_validation import PerUserValidator
 from zzol_relay.hub.presence.roster import info_as_reply
 from zzol_relay.hub.rooms.positions import RecordedSequence, offset_of
-from zzol_relay.hub.rules import Rulebook, Rules
+from zzol_relay.hub.rules import Rulebook, Rules, other_private_fields
 from zzol_relay.hub.wire.connection import Frames
 from zzol_relay.hub.wire.protocol import Codec, Reply, as_json
 
@@ -117,14 +118,18 @@ def publication_in(rules: Rules, data: Any) -> Publication:
     """Like ``publication_of``, but apply the channel's ``binary`` and ``per_user`` rules."""
     publication = publication_of(data, rules.binary)
     if rules.per_user is not None:
-        _split_private_data(publication, rules.per_user)
+        _split_private_data(publication, rules.per_user, other_private_fields(rules))
     return publication
 
 
 def _split_private_data(
-    publication: Publication, field: str, taken_out: per_user.Shares | None = None, key: str | None = None
+    publication: Publication,
+    field: str,
+    other_fields: Sequence[str],
+    taken_out: per_user.Shares | None = None,
+    key: str | None = None,
 ) -> None:
-    data, shares = per_user.for_spectators(publication.data, field, taken_out, key)
+    data, shares = per_user.for_spectators(per_user.withheld(publication.data, other_fields), field, taken_out, key)
     if data is publication.data:
         return
     publication.data = data
@@ -192,14 +197,22 @@ class Renderer:
         self._observe = observe
         self._rules = rules or Rulebook((), {}, None)
         self._shows_senders = any(each.show_sender for each in self._rules.by_stream.values())
+        self.follow_rules()
+        self._other_keys = other_keys or {}
+        self.per_user_validator = PerUserValidator(self._rules)
+        self._adapter_streams = Once()
+        self._reported: dict[tuple[str, str], None] = {}
+
+    def follow_rules(self) -> None:
+        """Pick up the current ``per_user`` rules."""
         self._private_fields = {
             stream: each.per_user for stream, each in self._rules.by_stream.items() if each.per_user is not None
         }
-        self._other_keys = other_keys or {}
-        self.per_user_validator = PerUserValidator(self._rules)
-        self._reported: dict[tuple[str, str], None] = {}
 
     def __call__(self, entry: Entry) -> Publication | None:
+        if entry.type in ADAPTER_TYPES and is_adapter_event(entry):
+            self._report_adapter_event(entry)
+            return None
         if self._private_fields:
             stream = entry.channel.partition(":")[0]
             field = self._private_fields.get(stream)
@@ -212,7 +225,8 @@ class Renderer:
         try:
             if entry.data_bytes is not entry.data:
                 raise msgspec.DecodeError("a stream with per_user cannot carry binary data")
-            other_keys = self._other_keys.get((stream, entry.type), ())
+            other_fields = other_private_fields(self._rules.by_stream[stream])
+            other_keys = (*self._other_keys.get((stream, entry.type), ()), *other_fields)
             key, (public, shares) = per_user.split_event(entry.data, field, other_keys)
             publication = self._make(with_data(entry, public))
             if publication is not None and publication.data:
@@ -223,7 +237,7 @@ class Renderer:
                 # The event keeps its own key, unless render has written the field under the rule's name.
                 if key != field and per_user.has_field(publication.data, field):
                     key = field
-                _split_private_data(publication, field, shares, key)
+                _split_private_data(publication, field, other_fields, shares, key)
         except ValueError as error:
             self._report(entry, error, is_render_error=False)
             return None
@@ -294,6 +308,15 @@ class Renderer:
             publication.info = info_as_reply(sender)
             publication.overhead += sum(map(len, publication.info.values()))
         publication.overhead += len(publication.exact or b"")
+
+    def _report_adapter_event(self, entry: Entry) -> None:
+        stream = entry.channel.partition(":")[0]
+        if self._adapter_streams.is_first(stream):
+            _log.error(
+                "this stream belongs to a Socket.IO emitter or a channel layer, whose events are private, so clients"
+                " do not get them; remove the stream from this hub",
+                extra={"stream": stream},
+            )
 
     def _report(self, entry: Entry, error: BaseException, *, is_render_error: bool) -> None:
         if (entry.channel, entry.id) in self._reported:

@@ -7,7 +7,7 @@ import dataclasses
 import functools
 import time
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from collections.abc import AsyncIterator, Collection, Iterator, Sequence, Set
 from contextlib import asynccontextmanager, suppress
 
 from zzol_relay.base.background.tasks import TaskSet, end_tasks, start_task
@@ -28,7 +28,7 @@ from zzol_relay.hub.rooms.replay_buffer import BufferUsage, ReplayBuffer
 from zzol_relay.hub.rooms.room import Room, RoomContext
 from zzol_relay.hub.rooms.shard import HubShard, ReadStoredEpoch
 from zzol_relay.hub.rooms.stream_room import StreamRoom
-from zzol_relay.hub.rules import Rulebook
+from zzol_relay.hub.rules import Rulebook, not_kept
 from zzol_relay.hub.scheduler import HubScheduler
 from zzol_relay.hub.sql.channel_log import ChannelLog
 from zzol_relay.hub.wire.codes import ErrorCode, RefusedError, try_again, unknown_channel
@@ -84,7 +84,7 @@ class Rooms:
         self.shard_counts: dict[str, int] = {}
         # Leave the rest of the connection pool for publishing.
         connections = max(1, min(2, feeds[0].settings.database_pool // 2))
-        reader = LogReader(log, connections, self._on_epoch_change)
+        reader = LogReader(log, connections, self._remove_rooms_of)
         self.durable = DurableStreams(reader, self._feeds.keys(), durable, self._remove, feeds[0].settings.source)
         self._contexts = {
             stream: RoomContext(
@@ -147,6 +147,18 @@ class Rooms:
         if not key or stream not in self._keys:
             raise unknown_channel()
         return self._shards[key_among(self._keys[stream], channel)]
+
+    def filter_fields(self, stream: str, private_fields: Set[str]) -> None:
+        """Filter the deployment's ``per_user`` fields from now on. If that's a change, clients resubscribe."""
+        if self.rules.adopt(stream, private_fields):
+            self._renderer.follow_rules()
+            self._remove_rooms_of(stream)
+
+    def check_accepts_direct(self, channel: str) -> None:
+        """Raise ``RefusedError`` if the channel's stream is durable, and hasn't agreed to events that it can't keep."""
+        stream = channel.partition(":")[0]
+        if stream in self.durable and not self.rules.by_stream[stream].ephemeral:
+            raise RefusedError(not_kept(stream), ErrorCode.NOT_AVAILABLE)
 
     @asynccontextmanager
     async def visit(self, channel: str, epoch: str = "") -> AsyncIterator[Room]:
@@ -286,8 +298,8 @@ class Rooms:
             if room.shard is shard:
                 room.on_loss()
 
-    def _on_epoch_change(self, stream: str) -> None:
-        """Remove a stream's rooms after its durable epoch has changed or it has stopped being durable."""
+    def _remove_rooms_of(self, stream: str) -> None:
+        """Remove a stream's rooms, whose buffers are outdated after a change of its durable epoch or its rules."""
         for room in self:
             if room.shard.stream == stream:
                 self._remove(room)
