@@ -73,6 +73,7 @@ def load(tmp_path, text):
         ("[limits]\nmessages_per_second = 1.000", "'1.000' is ambiguous"),
         ("inbox_retention = 1.5", "1.5 needs a unit"),
         ("[streams.a]\nkeep = 30", "30 needs a unit"),
+        ("[streams.a]\nretention = 7", "7 needs a unit"),
     ],
 )
 def test_a_number_in_the_file_counts_as_it_is_written(tmp_path, text, said):
@@ -108,7 +109,7 @@ def test_a_short_retention_without_a_unit_is_refused(name, number):
             make()
 
 
-@pytest.mark.parametrize("name", ["keep"])
+@pytest.mark.parametrize("name", ["retention", "keep"])
 def test_a_streams_short_retention_needs_a_unit_too(name):
     with pytest.raises(ConfigurationError, match=f"{name}: 14 needs a unit"):
         Stream("room", **{name: 14})

@@ -68,7 +68,7 @@ _NAME = "letters, digits, dots, _ and -"
 Seconds = Annotated[float, Meta(gt=0, extra={"unit": "s"})]
 SecondsOrZero = Annotated[float, Meta(ge=0, extra={"unit": "s"})]
 TableRetention = Annotated[float, Meta(gt=0, extra={"unit": "s", "needs_unit_below": 86400, "unlimited": True})]
-StreamRetention = Annotated[float, Meta(ge=0, extra={"unit": "s", "unlimited": True})]
+StreamRetention = Annotated[float, Meta(ge=0, extra={"unit": "s", "needs_unit_below": 60, "unlimited": True})]
 Count = Annotated[int, Meta(gt=0)]
 Bytes = Annotated[int, Meta(gt=0, extra={"unit": "bytes"})]
 Secret = Annotated[str, Meta(extra={"secret": True})]
