@@ -280,7 +280,7 @@ def _run(services: Services, options: Options) -> Results:
 
         streams = [Stream(name="results", groups=True)]
         relay = Relay(engine, streams, settings=settings, worker=False, observers=[observe])
-        relay.consumer(_GROUP, stream="results")(_handle)
+        relay.consumer(_GROUP, stream="results", own_transaction=False)(_handle)
         started = time.perf_counter()
         with relay:
             if not finished.wait(120):

@@ -78,17 +78,17 @@ def noting_ignored_events(ledger: Ledger) -> Iterator[None]:
 
     Skipping leaves no inbox row and calls no handler, so the only way to observe it is to patch the consumer.
     """
-    finish_unknown = Transaction._finish_unknown
+    record_step = Transaction._record_step
 
-    def finish_and_note(transaction: Transaction[Any], result: Any, received: Any, event: InboundEvent) -> None:
+    def record_and_note(transaction: Transaction[Any], step: Any, *arguments: Any) -> None:
         def note(_: object) -> None:
-            ledger.events[event.data].was_ignored = True
+            ledger.events[step.event.data].was_ignored = True
 
-        finish_unknown(transaction, result, received, event)
-        if transaction._consumer.versions == _NEWEST_VERSIONS["old reader"]:
+        record_step(transaction, step, *arguments)
+        if step.decision == "ignored" and transaction._consumer.versions == _NEWEST_VERSIONS["old reader"]:
             listen(transaction.connection, "commit", note)
 
-    with mock.patch.object(Transaction, "_finish_unknown", finish_and_note):
+    with mock.patch.object(Transaction, "_record_step", record_and_note):
         yield
 
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from sqlalchemy import event as events
 
-from tests.support.consumers import ORDERS, add_numbers, group_is_done, write
+from tests.support.consumers import ORDERS, SHARING, add_numbers, group_is_done, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import ConfigurationError, Relay
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("declare", "longest_wait"), [({}, 0), ({"linger": 0.025}, 0.025)])
+@pytest.mark.parametrize(("declare", "longest_wait"), [(SHARING, 0), ({"linger": 0.025}, 0.025)])
 def test_only_linger_makes_a_busy_consumer_wait(
     declare, longest_wait, start_consumer, redis_client, effects, monkeypatch
 ):
@@ -84,7 +84,7 @@ def test_no_handler_sees_the_connection_info_of_another(place, start_consumer, r
         context["tenant"] = event.data
 
     add_numbers(redis_client, "A", range(1, 21))
-    start_consumer(handler, on=own)
+    start_consumer(handler, declare=SHARING, on=own)
     wait_until(lambda: group_is_done(redis_client))
     assert seen == [None] * 20
 
@@ -103,7 +103,7 @@ def test_instrumentation_in_connection_info_does_not_prevent_batching(
         events.listen(own, "checkout", lambda connection, record, proxy: record.info.update(value=value))
     sessions = set()
     add_numbers(redis_client, "A", range(1, 21))
-    start_consumer(lambda session, event: sessions.add(session), on=own)
+    start_consumer(lambda session, event: sessions.add(session), declare=SHARING, on=own)
     wait_until(lambda: group_is_done(redis_client))
     assert len(sessions) == 1
 
@@ -119,7 +119,7 @@ def test_handlers_that_suddenly_hang_still_get_all_workers(start_consumer, redis
 
     for channel in "ABCD":
         add_numbers(redis_client, channel, [1])
-    start_consumer(hang, consumer_concurrency=4)
+    start_consumer(hang, declare=SHARING, consumer_concurrency=4)
     try:
         wait_until(lambda: len(hanging) == 4)
     finally:

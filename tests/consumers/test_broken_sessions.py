@@ -11,6 +11,7 @@ from tests.support.consumers import add_numbers, group_is_done
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.waiting import until, wait_until
+from zzol_relay import ConfigurationError
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 
@@ -72,8 +73,7 @@ def test_a_dead_letter_is_logged_only_when_it_is_written(engine, start_consumer,
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("overrides", [False, True])
-async def test_an_own_run_sync_gets_a_warning_whose_advice_works(overrides, engine, make_shop, redis_client, caplog):
+async def test_an_own_run_sync_is_refused_with_advice_that_works(engine, make_shop, redis_client):
     tenant = contextvars.ContextVar("tenant", default=None)
     seen = []
 
@@ -86,14 +86,19 @@ async def test_an_own_run_sync_gets_a_warning_whose_advice_works(overrides, engi
             await super().__aexit__(*error)
             tenant.reset(self.token)
 
+    async def never_called(session, event):
+        raise AssertionError
+
     class Overriding(Entering):
         async def run_sync(self, fn, *args, **kwargs):
             return await super().run_sync(fn, *args, **kwargs)
 
     async_engine = create_async_engine(engine.url.set(drivername="mysql+aiomysql"))
     relay = make_shop(on=async_engine)
+    with pytest.raises(ConfigurationError, match="overrides run_sync"):
+        relay.consumer("billing", stream="orders", session_class=Overriding)(never_called)
 
-    @relay.consumer("billing", stream="orders", session_class=Overriding if overrides else Entering)
+    @relay.consumer("billing", stream="orders", session_class=Entering)
     async def handle(session, event):
         seen.append(tenant.get())
         events.listen(session.sync_session, "after_commit", lambda session: seen.append(tenant.get()))
@@ -103,4 +108,3 @@ async def test_an_own_run_sync_gets_a_warning_whose_advice_works(overrides, engi
         await until(lambda: group_is_done(redis_client))
     await async_engine.dispose()
     assert seen == ["acme", "acme"]
-    assert caplog.text.count("overrides run_sync") == overrides

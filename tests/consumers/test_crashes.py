@@ -26,7 +26,7 @@ def member(child_env: dict[str, str], run_child: Any) -> Callable[[str], Any]:
     return lambda point: run_child(CHILD, point, **child_env)
 
 
-@pytest.mark.parametrize(("point", "before"), [("handler", 0), ("before_inbox", 0), ("before_ack", 3)])
+@pytest.mark.parametrize(("point", "before"), [("handler", 0), ("before_inbox", 0), ("before_ack", 1)])
 def test_killed_in_the_handler_or_between_commit_and_ack(point, before, member, effects, redis_client):
     """The entry is delivered again, but has its effect once."""
     add_numbers(redis_client, "A", range(1, 4))

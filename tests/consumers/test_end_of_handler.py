@@ -8,10 +8,22 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from sqlalchemy import Column, Integer, MetaData, String, Table, create_engine, inspect, select, text, update
+from sqlalchemy import (
+    Column,
+    ForeignKey,
+    Integer,
+    MetaData,
+    String,
+    Table,
+    create_engine,
+    inspect,
+    select,
+    text,
+    update,
+)
 from sqlalchemy import event as events
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from tests.support.consumers import WRITE, Effects, add_numbers, group_is_done, order, write
@@ -62,7 +74,9 @@ class Shop:
     @contextlib.asynccontextmanager
     async def consuming(self, handler, numbers, settings=None, **options):
         self.relay = self.make(on=self.engine, consumer_concurrency=1, **settings or {})
-        self.relay.consumer("billing", stream="orders", **{"max_attempts": 2} | options)(handler)
+        self.relay.consumer("billing", stream="orders", **{"max_attempts": 2, "own_transaction": False} | options)(
+            handler
+        )
         add_numbers(self.redis, "A", numbers)
         async with self.relay:
             yield
@@ -656,7 +670,48 @@ async def test_a_listener_may_hand_the_session_to_a_task_or_thread(driver, name,
     assert sorted(shop.effects.of("A")) == [1, 2]
 
 
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("driver", SYNC_DRIVERS)
+async def test_a_late_read_returns_its_connection(driver, shop):
+    kept = []
+    await shop.consume(lambda session, event: kept.append(session) or write(session, event), [1])
+    rows, effects = kept[0].execute(MANY_ROWS), kept[0].scalars(select(Effect))
+    assert shop.engine.pool.checkedout() == 0
+    assert (len(rows.all()), effects.one().number) == (10_000, 1)
+
+
 # A failed attempt leaves nothing behind
+
+
+class Guild(Base):
+    __tablename__ = "guild"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    members = relationship("Player", back_populates="guild")
+
+
+class Player(Base):
+    __tablename__ = "player"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    guild_id = mapped_column(ForeignKey("guild.id"))
+    guild = relationship(Guild, back_populates="members")
+
+
+@ON_ONE_DATABASE
+async def test_a_kept_object_forgets_what_a_backref_has_queued(shop, engine):
+    Base.metadata.create_all(engine)
+    with Session(engine) as session:
+        session.add_all([Guild(id=1), Player(id=1)])
+        session.commit()
+        guild, player = session.get(Guild, 1), session.get(Player, 1)
+
+    def handle(session, event):
+        session.add_all([guild, player])
+        if event.data == 1:
+            player.guild = guild
+            raise ValueError("not allowed")
+
+    await shop.consume(handle, [1, 2], max_attempts=1, own_transaction=None)
+    assert column(engine, "SELECT guild_id FROM player") == [None]
 
 
 def add_ten(session, kept):

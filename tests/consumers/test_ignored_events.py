@@ -34,9 +34,6 @@ def test_only_an_event_that_has_not_come_makes_a_gap(engine, start_consumer, red
     send("whole", 1, -2, -3, 4)
     send("hole", 1, -3, 4)
     send("late", 1, -3, 2)
-    send("newer", 1)
-    add_numbers(redis_client, "newer", [2], schemaversion="2")
-    send("newer", 3)
     send("apart", 1, -2)
     relay = start_consumer(seen := Seen(), declare=KNOWN)
     wait_until(lambda: group_is_done(redis_client))
@@ -46,11 +43,10 @@ def test_only_an_event_that_has_not_come_makes_a_gap(engine, start_consumer, red
         "whole": [(1, False), (4, False)],
         "hole": [(1, False), (4, True)],
         "late": [(1, False), (2, False)],
-        "newer": [(1, False), (3, False)],
         "apart": [(1, False), (3, False)],
     }
-    assert inbox(engine) == {"applied": 10}
-    assert sum(each.unknown for each in relay.facts.of(ConsumerHandled)) == 7
+    assert inbox(engine) == {"applied": 8}
+    assert sum(each.unknown for each in relay.facts.of(ConsumerHandled)) == 6
 
 
 def test_no_event_waits_for_one_that_was_ignored(start_consumer, redis_client, send):

@@ -11,7 +11,19 @@ from sqlalchemy import event as events
 from sqlalchemy import text
 
 from tests.consumers.deadlocks import lose_a_deadlock
-from tests.support.consumers import KEY, ORDERS, add_entry, group_is_done, hold, inbox, order, pending, record, write
+from tests.support.consumers import (
+    KEY,
+    ORDERS,
+    add_entry,
+    commit_unnoticed,
+    group_is_done,
+    hold,
+    inbox,
+    order,
+    pending,
+    record,
+    write,
+)
 from tests.support.databases import ON_MARIADB_11_TOO, TABLES, create_user
 from tests.support.outbox import column, execute
 from tests.support.undone import add_undone
@@ -250,7 +262,7 @@ def fail(session):
 
 
 def commit(session):
-    session.execute(text("COMMIT"))
+    commit_unnoticed(session)
 
 
 def roll_back(session):
@@ -276,7 +288,7 @@ def reject(session):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("step", "tries"), [(commit_and_fail, 2), (catch_a_deadlock, 2), (roll_back, 2), (commit, 1)])
+@pytest.mark.parametrize(("step", "tries"), [(catch_a_deadlock, 2), (roll_back, 2), (commit, 1)])
 def test_a_handler_that_ends_the_transaction(step, tries, engine, start, send, calls, effects):
     start(step)
     send("A", 2)

@@ -34,17 +34,16 @@ def of_a_newer_release(engine):
     add_replays(engine, [("A", 3), ("B", 1)])
 
 
-@pytest.mark.usefixtures("of_a_newer_release")
-def test_an_undeclared_type_or_version_is_a_dead_letter_again(engine, start_consumer, effects):
+def test_an_undeclared_type_is_a_dead_letter_again(engine, start_consumer, effects):
+    add_replays(engine, [("A", 2)], type="refunded")
+    add_replays(engine, [("B", 1)])
     relay = start_consumer(declare=OLD_RELEASE)
     wait_until(lambda: effects.of("B"))
-    assert effects.all() == [("A", 3), ("B", 1)]
-    version, type_ = sorted(relay.consumer_dead_letters.list(), key=lambda each: each.id)
-    assert "does not handle order.paid in version 2" in version.last_error
-    assert "does not handle refunded in version 1" in type_.last_error
+    (letter,) = relay.consumer_dead_letters.list()
+    assert "does not handle refunded in version 1" in letter.last_error
     relay.stop()
     start_consumer().consumer_dead_letters.replay(DeadLetterFilter())
-    wait_until(lambda: effects.of("A") == [3, 1, 2])
+    wait_until(lambda: effects.of("A") == [2])
 
 
 @pytest.mark.extended

@@ -3,7 +3,7 @@
 import itertools
 
 import pytest
-from sqlalchemy import Delete, Insert, Update, create_engine, func, select, update
+from sqlalchemy import Delete, Insert, Update, create_engine, func, select, text, update
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from sqlalchemy.pool import NullPool
@@ -85,26 +85,26 @@ def handle_three(start_consumer, redis_client):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("writes", WRITES)
-def test_a_consumer_goes_on_and_warns_once_of_its_reads(handle_three, engine, replica, caplog, writes):
+def test_a_handler_reads_from_the_primary(handle_three, engine, replica, caplog, writes):
     handle_three(count, splitting(engine, replica, WRITES[writes]))
     assert column(engine, f"SELECT outcome FROM {TABLES.inbox.name}") == ["applied"] * 3
     # 'status' would show these as failures of the handler.
     assert column(engine, f"SELECT COUNT(*) FROM {TABLES.failure.name}") == [0]
-    # The models keep their routing, so each handler has read 0.
-    assert total(engine) == 1
-    (warning,) = warnings(caplog)
-    assert "get_bind()" in warning.getMessage()
-    assert (warning.consumer, warning.engine) == ("billing", str(replica.url))
+    assert (total(engine), warnings(caplog)) == (3, [])
 
 
 @pytest.mark.extended
-def test_the_cure_of_the_warning(handle_three, engine, replica, caplog):
-    class OnPrimary(splitting(engine, replica)):
-        def get_bind(self, *arguments, **others):
-            return self.bind
+def test_a_session_that_routes_by_statement_alone(handle_three, engine, replica):
+    class ByStatement(Session):
+        def get_bind(self, mapper=None, clause=None, **others):
+            return engine if isinstance(clause, WRITES["all writes"]) else replica
 
-    handle_three(count, OnPrimary)
-    assert (total(engine), warnings(caplog)) == (3, [])
+    def handle(session, event):
+        totals = session.scalar(select(Counter.total)), session.scalar(text("SELECT total FROM counter"))
+        session.execute(update(Counter).values(total=min(totals) + 1))
+
+    handle_three(handle, ByStatement)
+    assert total(engine) == 3
 
 
 @pytest.mark.extended
@@ -138,7 +138,7 @@ def test_a_session_that_needs_to_be_told_to_write(start_consumer, redis_client, 
     relay = start_consumer(handle, declare={"session_class": Explicit})
     add_numbers(redis_client, "A", [1])
     wait_until(lambda: total(engine) == 2)
-    assert ["get_bind()" in each.getMessage() for each in warnings(caplog)] == [True]
+    assert warnings(caplog) == []
 
 
 @pytest.mark.extended
@@ -200,8 +200,8 @@ async def test_an_async_session(engine, replica, make_relay, redis_client, caplo
         await until(lambda: len(entries(redis_client)) == 3)
     for each in engines:
         await each.dispose()
-    assert (total(engine), [entry.data for entry in entries(redis_client)]) == (2, [0, 0, "outside"])
-    assert ["get_bind()" in each.getMessage() for each in warnings(caplog)] == [True]
+    assert (total(engine), [entry.data for entry in entries(redis_client)]) == (2, [1, 2, "outside"])
+    assert warnings(caplog) == []
 
 
 @pytest.mark.extended

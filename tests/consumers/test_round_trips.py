@@ -8,7 +8,16 @@ import pytest
 from sqlalchemy import event, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from tests.support.consumers import ORDERS, add_numbers, group_is_done, order, record, sees_later_commits, write
+from tests.support.consumers import (
+    ORDERS,
+    SHARING,
+    add_numbers,
+    group_is_done,
+    order,
+    record,
+    sees_later_commits,
+    write,
+)
 from tests.support.databases import ON_MARIADB_11_TOO, ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.outbox import column
 from tests.support.waiting import until, wait_until
@@ -67,7 +76,7 @@ def statements_for(engine, distant, make_relay, start_consumer, redis_client, ef
         record(make_relay(engine, [ORDERS], worker=False), engine, events)
         wait_until(lambda: redis_client.xlen("zzol:{orders:0}") == earlier + len(events))
         if not earlier:
-            start_consumer(on=distant, consumer_concurrency=1, consumer_idle=600, consumer_lease=600)
+            start_consumer(declare=SHARING, on=distant, consumer_concurrency=1, consumer_idle=600, consumer_lease=600)
         effects.wait_for(earlier + len(events))
         wait_until(lambda: group_is_done(redis_client))
         of_counting = before - first
@@ -112,7 +121,7 @@ def test_only_the_time_of_a_handler_keeps_channels_apart(
     for channel in "AB":
         add_numbers(redis_client, channel, [1, 2])
     # The poll for replays moves the clock too, but the pool has no connection for it during a transaction.
-    start_consumer(handler, on=distant, consumer_concurrency=1, consumer_batch=1)
+    start_consumer(handler, declare=SHARING, on=distant, consumer_concurrency=1, consumer_batch=1)
     effects.wait_for(4)
     assert list(Counter(sessions).values()) == shared
 

@@ -12,6 +12,7 @@ from sqlalchemy import text
 
 from tests.support.consumers import (
     KEY,
+    SHARING,
     add_entry,
     add_numbers,
     group_is_done,
@@ -125,7 +126,7 @@ def test_with_little_traffic_a_handler_can_wait_for_that_of_another_channel(
         write(session, event)
 
     add_numbers(redis_client, "W", [1])
-    start_consumer(handler)
+    start_consumer(handler, declare=SHARING)
     wait_until(lambda: group_is_done(redis_client))
     with redis_client.pipeline() as together:
         for channel in "AB":
@@ -194,10 +195,10 @@ def batches(monkeypatch, relay_tables):
 def handle_all(start_consumer, redis_client):
     """Handles one event in each channel, with one worker."""
 
-    def run(channels, handler=write, **options):
+    def run(channels, handler=write, declare=None, **options):
         for channel in channels:
             add_numbers(redis_client, channel, [1])
-        relay = start_consumer(handler, consumer_concurrency=1, **options)
+        relay = start_consumer(handler, declare=SHARING | (declare or {}), consumer_concurrency=1, **options)
         wait_until(lambda: group_is_done(redis_client))
         return relay
 
@@ -274,7 +275,7 @@ def test_a_held_channel_holds_up_no_other_of_its_batch(locked, start_consumer, r
         hold(vanished, "E")
         for channel in "ABCDEFG":
             add_numbers(redis_client, channel, [1])
-        relay = start_consumer(consumer_concurrency=1, max_attempts=1)
+        relay = start_consumer(declare=SHARING, consumer_concurrency=1, max_attempts=1)
         effects.wait_for(6)
         assert (locked[:3], effects.of("E")) == (["A", "BC", "DEFG"], [])
     effects.wait_for(7)
@@ -401,7 +402,7 @@ def test_a_batch_does_not_push_other_commits_out_of_the_proof(locked, handle_all
 @ON_ONE_DATABASE
 def test_the_channels_of_several_shards_share_batches_and_stay_in_order(locked, make_relay, engine, effects):
     relay = make_relay(engine, [Stream(name="orders", groups=True, shards=4)], start=False)
-    relay.consumer("billing", stream="orders")(write)
+    relay.consumer("billing", stream="orders", **SHARING)(write)
     channels = "ABCDEFGHIJKLMNOPQRST"
     record(relay, engine, [order(channel, number) for number in (1, 2, 3) for channel in channels])
     relay.start()
@@ -426,4 +427,4 @@ def test_a_deadlock_of_a_shared_transaction_names_its_cure(locked, handle_all, e
     handle_all("ABC")
     assert deadlocks
     assert effects.count() == 3
-    assert caplog.text.count("own_transaction=True") == 1
+    assert caplog.text.count("own_transaction=False") == 1

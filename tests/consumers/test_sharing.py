@@ -10,7 +10,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, with_loader_criteria
 
-from tests.support.consumers import KEY, ORDERS, add_numbers, group_is_done, write
+from tests.support.consumers import KEY, ORDERS, SHARING, add_numbers, group_is_done, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.sharing import Run, by_channel, make_steps, send
@@ -185,10 +185,10 @@ async def test_a_backlog_has_the_effects_of_single_commits(kind, listeners, seed
         await session.run_sync(handler, event)
 
     if kind == "def":
-        relay.consumer("billing", stream="orders", session_class=listened)(handler)
+        relay.consumer("billing", stream="orders", session_class=listened, **SHARING)(handler)
     else:
         chosen = type("Chosen", (AsyncSession,), {"sync_session_class": listened})
-        relay.consumer("billing", stream="orders", session_class=chosen)(async_handler)
+        relay.consumer("billing", stream="orders", session_class=chosen, **SHARING)(async_handler)
     send(redis_client, steps)
     async with relay:
         await until(lambda: group_is_done(redis_client))
@@ -217,7 +217,7 @@ def transactions(start_consumer, redis_client):
             handle(session, event)
 
         add_numbers(redis_client, "A", [1, 2, 3, 4])
-        relay = start_consumer(handler, **options)
+        relay = start_consumer(handler, declare=SHARING | options.pop("declare", {}), **options)
         wait_until(lambda: group_is_done(redis_client))
         relay.stop()
         return list(found.values())
@@ -225,11 +225,11 @@ def transactions(start_consumer, redis_client):
     return run
 
 
-def test_plain_handlers_share_unless_they_ask_for_their_own_transaction(transactions, effects, redis_client, engine):
+def test_plain_handlers_share_only_if_they_ask_for_it(transactions, effects, redis_client, engine):
     assert transactions(write) == [[1, 2, 3, 4]]
     execute(engine, "DELETE FROM zzol_inbox_checkpoint")
     redis_client.delete(KEY)
-    assert transactions(write, declare={"own_transaction": True}) == [[1], [2], [3], [4]]
+    assert transactions(write, declare={"own_transaction": None}) == [[1], [2], [3], [4]]
 
 
 @pytest.mark.extended
@@ -423,7 +423,7 @@ def test_the_running_handler_is_committed_and_no_other_begins(how, start_consume
             may_end.wait(60)
 
     add_numbers(redis_client, "A", range(1, 11))
-    relay = start_consumer(handler, heartbeat_interval=0.1)
+    relay = start_consumer(handler, declare=SHARING, heartbeat_interval=0.1)
     assert runs.wait(60)
     stopping = threading.Thread(target=relay.stop)
     if how == "stop":

@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import event, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from tests.support.consumers import add_numbers, group_is_done, inbox, write
+from tests.support.consumers import SHARING, add_numbers, group_is_done, inbox, write
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
@@ -154,6 +154,6 @@ def test_quick_channels_share_a_transaction_for_50_ms(
 
     for channel in "ABCDEFGHIJKLMNO":
         add_numbers(redis_client, channel, [1])
-    start_consumer(handler, consumer_concurrency=1)
+    start_consumer(handler, declare=SHARING, consumer_concurrency=1)
     effects.wait_for(15)
     assert list(Counter(sessions).values()) == [1, 2, 4, 6, 2]

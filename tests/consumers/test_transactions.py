@@ -10,7 +10,18 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from tests.consumers.deadlocks import lose_a_deadlock
-from tests.support.consumers import WRITE, Effects, add_entry, add_numbers, group_is_done, inbox, order, write
+from tests.support.consumers import (
+    SHARING,
+    WRITE,
+    Effects,
+    add_entry,
+    add_numbers,
+    commit_unnoticed,
+    group_is_done,
+    inbox,
+    order,
+    write,
+)
 from tests.support.databases import ON_MARIADB_11_TOO, ON_ONE_DATABASE, create_user
 from tests.support.outbox import column, execute
 from tests.support.telemetry_recorder import failure_of
@@ -51,7 +62,7 @@ def handle_all(start_consumer, redis_client):
                 step(session)
 
         add_numbers(redis_client, "A", range(1, count + 1))
-        relay = start_consumer(handler, **options)
+        relay = start_consumer(handler, declare=SHARING, **options)
         wait_until(lambda: group_is_done(redis_client), timeout=30)
         return calls, relay.facts.of(ConsumerFailed)
 
@@ -90,12 +101,6 @@ def lose_the_connection(session):
         session.execute(text("SELECT 1"))
 
 
-def commit_and_fail(session):
-    session.execute(text("DELETE FROM effect WHERE number = 8"))
-    session.execute(text("COMMIT"))
-    raise ValueError("afterwards")
-
-
 def leave_a_savepoint_and_fail(session):
     session.begin_nested()
     session.add(Effect(channel="A", number=-1))
@@ -107,15 +112,15 @@ def leave_a_savepoint_and_fail(session):
     ("step", "failures"),
     [
         pytest.param(lambda session: session.execute(text("ROLLBACK")), 0, id="rollback"),
-        pytest.param(lambda session: session.execute(text("COMMIT")), 0, id="commit"),
-        pytest.param(lambda session: session.execute(text("CREATE TABLE made (id INT)")), 0, id="implicit commit"),
+        pytest.param(lambda session: session.execute(text("COMMIT")), 1, id="commit"),
+        pytest.param(lambda session: session.execute(text("CREATE TABLE made (id INT)")), 1, id="implicit commit"),
+        pytest.param(commit_unnoticed, 0, id="hidden commit"),
         pytest.param(lambda session: session.connection().commit(), 1, id="commit of the connection"),
         pytest.param(lambda session: session.connection().rollback(), 1, id="rollback of the connection"),
         pytest.param(lambda session: session.close(), 0, id="close"),
         pytest.param(lambda session: session.begin_nested(), 0, id="open savepoint"),
         pytest.param(leave_a_savepoint_and_fail, 1, id="open savepoint and failure"),
         pytest.param(lose_the_connection, 0, id="lost connection"),
-        pytest.param(commit_and_fail, 1, id="commit and failure"),
     ],
 )
 def test_a_handler_that_ends_the_transaction(step, failures, engine, handle_all, effects):

@@ -1,4 +1,4 @@
-"""An event whose upcast fails waits for its turn, and an upcast that makes the consumer skip an event is reported."""
+"""An event whose upcast fails waits for its turn, and an upcast can't make the consumer skip an event."""
 
 import dataclasses
 
@@ -47,14 +47,14 @@ def test_it_waits_for_a_missing_predecessor(engine, start_consumer, redis_client
 
 
 @pytest.mark.parametrize("is_numbered", [True, False])
-def test_an_upcast_to_an_undeclared_type_is_reported_once(is_numbered, start_consumer, redis_client, effects, caplog):
+def test_an_upcast_to_an_undeclared_type_fails_its_event(is_numbered, start_consumer, redis_client, effects):
     def upcast(event: InboundEvent) -> InboundEvent:
         return dataclasses.replace(event, type="user.created") if event.type == "signup" else event
 
     for number, type_ in enumerate(["ignored", "signup", "signup", "login"], 1):
         add_entry(redis_client, "A", number, sequence=number if is_numbered else None, type=type_)
-    start_consumer(declare={"upcast": upcast, "types": ["signup", "login"]})
+    relay = start_consumer(declare={"upcast": upcast, "types": ["signup", "login"]}, max_attempts=1)
     wait_until(lambda: group_is_done(redis_client))
     assert effects.of("A") == [4]
-    (warning,) = [record for record in caplog.records if "upcast" in record.message]
-    assert (warning.levelname, warning.type, warning.upcast_type) == ("WARNING", "signup", "user.created")
+    errors = [letter.last_error for letter in relay.consumer_dead_letters.list()]
+    assert ["the upcast returned user.created" in error for error in errors] == [True, True]

@@ -50,7 +50,7 @@ def handle_five(project, redis_client, engine):
             return step() if event.data == 3 and calls[3] == 1 else None
 
         add_numbers(redis_client, "A", range(1, 6))
-        relay = start(handler)
+        relay = start(handler, own_transaction=False)
         wait_until(lambda: group_is_done(redis_client), timeout=30)
         announced = [name for name in done if name >= "3"]
         assert (names(engine), called_back) == (done, announced)
@@ -174,8 +174,14 @@ def test_errors_of_django_mean_what_those_of_sqlalchemy_do(handle_five, code, fa
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-def test_a_statement_that_commits_applies_nothing_twice(handle_five, caplog):
-    calls, failed = handle_five(lambda: sql("CREATE TABLE made (id INT)"))
+def test_a_statement_that_commits_is_refused(handle_five):
+    _, (failed,) = handle_five(lambda: sql("CREATE TABLE made (id INT)"))
+    assert "this CREATE statement" in failed.error
+
+
+@ON_ONE_DATABASE
+def test_a_hidden_commit_applies_nothing_twice(handle_five, caplog):
+    calls, failed = handle_five(lambda: [sql("PREPARE hidden FROM 'COMMIT'"), sql("EXECUTE hidden")])
     assert (set(calls.values()), failed) == ({1}, [])
     assert "ran a statement that commits" in caplog.text
 
@@ -335,7 +341,7 @@ def test_linger_reaches_the_consumer(project):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("unknown", "handled"), [("ack", ["A3", "B1"]), ("leave", ["B1"])])
+@pytest.mark.parametrize(("unknown", "handled"), [("ack", ["B1"]), ("leave", ["B1"])])
 def test_a_replay_obeys_the_declaration(unknown, handled, project, engine):
     def handler(event):
         Order.objects.create(name=f"{event.key}{event.data}")

@@ -92,7 +92,7 @@ def test_a_backlog_has_the_effects_of_single_transactions(seed, project, engine,
         make_handler(shared)(event.data)
 
     send(redis_client, steps)
-    start(handler)
+    start(handler, own_transaction=False)
     wait_until(lambda: group_is_done(redis_client))
     results = take_results(engine, shared)
     assert len(set(blocks)) < len(blocks)
@@ -109,7 +109,7 @@ def test_a_backlog_has_the_effects_of_single_transactions(seed, project, engine,
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("options", "expected"), [({}, [[1, 2], [3, 4]]), ({"own_transaction": True}, [[1], [2], [3], [4]])]
+    ("options", "expected"), [({"own_transaction": False}, [[1, 2], [3, 4]]), ({}, [[1], [2], [3], [4]])]
 )
 def test_a_handler_that_has_recorded_is_the_last(options, expected, project, redis_client):
     project(**OUTBOX)

@@ -32,7 +32,6 @@ async def test_the_recipe(page, relay_tables, engine, make_relay, capsys):
         await page.run()
         record_as_old(2)
         await run_consumers(new, timeout=60)
-        assert not [each for each in new.diagnose() if each.name.startswith("skipped")]
     finally:
         old.stop()
         new.stop()
@@ -51,7 +50,7 @@ async def test_a_consumer_of_all_types_waits_only_for_a_newer_version(sqlite_eng
     relay.declare("room", rolled=None, closed=None)
     got = []
 
-    @relay.consumer("statistics", stream="room", versions={"rolled": 1}, unknown="leave")
+    @relay.consumer("statistics", stream="room", versions={"rolled": 1})
     def count(session, event: InboundEvent):
         got.append(event.type)
 

@@ -28,6 +28,8 @@ FAST: dict[str, Any] = {
     "worker": False,
 }
 """Options of ``make_relay`` for consumers whose pauses are short."""
+SHARING = {"own_transaction": False}
+"""Arguments of ``Relay.consumer`` that let waiting events share a transaction."""
 
 
 @dataclasses.dataclass
@@ -66,6 +68,12 @@ WRITE = text("INSERT INTO effect (channel, number) VALUES (:channel, :number)")
 def write(session: Session, event: InboundEvent) -> None:
     """A handler: one row of ``Effects`` for each event."""
     session.execute(WRITE, {"channel": event.key, "number": event.data})
+
+
+def commit_unnoticed(session: Session) -> None:
+    """Commit in a way that the relay can't refuse, as a stored procedure could."""
+    session.execute(text("PREPARE hidden FROM 'COMMIT'"))
+    session.execute(text("EXECUTE hidden"))
 
 
 def hold(connection: Any, *channels: str) -> None:

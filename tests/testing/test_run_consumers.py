@@ -119,8 +119,8 @@ class Yielding:
 @pytest.mark.extended
 @pytest.mark.parametrize(
     "handler",
-    [yielding, async_yielding, decorated, functools.partial(decorated), Yielding()],
-    ids=["plain", "async", "decorated", "partial", "object"],
+    [yielding, async_yielding, decorated, functools.partial(decorated), Yielding(), lambda *both: yielding(*both)],
+    ids=["plain", "async", "decorated", "partial", "object", "lambda"],
 )
 async def test_a_handler_that_yields_fails_and_its_event_is_kept(handler, relay, engine, make_relay):
     relay.consumer("rooms", stream="room")(handler)
@@ -142,42 +142,6 @@ async def test_a_handler_that_yields_fails_behind_an_async_decorator(engine, mak
     with pytest.raises(AssertionError, match="must not yield"):
         await run_consumers(relay, timeout=TIMEOUT)
     await async_engine.dispose()
-
-
-@pytest.mark.extended
-async def test_a_decorator_may_run_the_generator_and_return_its_results(relay, engine):
-    @relay.consumer("rooms", stream="room")
-    @functools.wraps(yielding)
-    def handle(session, event):
-        results = list(yielding(session, event))
-        return (each for each in results)
-
-    record(relay, engine, "created")
-    await run_consumers(relay, timeout=TIMEOUT)
-    assert seen(engine) == ["created"]
-
-
-@pytest.mark.extended
-async def test_a_yield_that_a_lambda_hides_is_warned_of_once(relay, engine, caplog):
-    relay.consumer("rooms", stream="room")(lambda session, event: yielding(session, event))
-    record(relay, engine, "created")
-    record(relay, engine, "closed")
-    await run_consumers(relay, timeout=TIMEOUT)
-    warnings = [each for each in caplog.records if "returned a generator" in each.getMessage()]
-    assert [(each.consumer, each.generator) for each in warnings] == [("rooms", "yielding")]
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("other", [yielding, async_yielding, lambda session, event: (each for each in event.type)])
-async def test_a_handler_that_has_run_may_return_another_generator(other, relay, engine):
-    @relay.consumer("rooms", stream="room")
-    def handle(session, event):
-        save(session, event)
-        return other(session, event)
-
-    record(relay, engine, "created")
-    await run_consumers(relay, timeout=TIMEOUT)
-    assert seen(engine) == ["created"]
 
 
 @pytest.mark.extended

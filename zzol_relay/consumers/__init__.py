@@ -23,6 +23,7 @@ These modules take an entry from Redis to the handler's commit:
 5. ``execution``: runs the batch's transaction. ``Execution._transact`` shows all the steps in order.
 6. ``transactions``: deduplicates and orders the events inside that transaction.
 7. ``handler_calls``: calls the handler with a session from ``sessions``. ``timeouts`` cancels a call that is too slow.
+   ``unfinished_work`` waits for the tasks that a handler returns.
 
 Supporting modules:
 

@@ -42,7 +42,7 @@ Handler = Callable[[Any, InboundEvent], Any]
 """``handler(session, event)``, plain or ``async def``. It must not commit or roll back the session."""
 
 UnknownPolicy = Literal["ack", "leave"]
-"""What to do with an event whose type or schema version the consumer doesn't know.
+"""What to do with an event whose type the consumer doesn't handle. A newer version of a handled type always waits.
 
 - ``ack``: acknowledge and count the event.
 - ``leave``: keep the event for a process running a newer release. Its channel is blocked until then.
@@ -85,11 +85,12 @@ class Consumer:
     retry_delay: Duration | None = None
     retry_delay_max: Duration | None = None
     dead_letter_stream: Stream | None = None
-    own_transaction: bool = False
+    own_transaction: bool | None = None
+    """None if the application left the choice to the relay. See ``shares``."""
     linger: float = 0.0
     timeout: float | None = None
-    begin: Callable[[], AbstractContextManager[Scope]] | None = None
-    """If set, opens each transaction in place of a SQLAlchemy session, for handlers that use another ORM."""
+    begin: Callable[[Callable[[InboundEvent], object]], AbstractContextManager[Scope]] | None = None
+    """For another ORM: ``begin(call_handler)`` opens each transaction, and the handler gets None as its session."""
 
     def __post_init__(self) -> None:
         refuse_async(upcast=self.upcast)
@@ -127,6 +128,11 @@ class Consumer:
                 f"consumer {self.name!r}: for {self.kind_of_handler} handler, session_class must be a subclass of"
                 f" SQLAlchemy's {base.__name__}; if you have a sessionmaker, pass its class_ attribute; with"
                 " Flask-SQLAlchemy, use zzol_relay.flask.FlaskRelay instead"
+            )
+        if self.is_async and getattr(chosen, "run_sync", AsyncSession.run_sync) is not AsyncSession.run_sync:
+            raise ConfigurationError(
+                f"consumer {self.name!r}: its session_class overrides run_sync, which does not wrap the consumer's"
+                " transaction; move that code into __aenter__ and __aexit__"
             )
         for stream in (self.stream, self.dead_letter_stream):
             if stream is not None and not stream.groups:
@@ -194,6 +200,11 @@ class Consumer:
         timeout = read(f"consumer {self.name!r}: timeout, in seconds", self.timeout, _TimeoutSeconds)
         object.__setattr__(self, "timeout", timeout)
         object.__setattr__(self, "own_transaction", True)
+
+    @property
+    def shares(self) -> bool:
+        """Whether several handler calls may run in one transaction."""
+        return bool(self.linger) if self.own_transaction is None else not self.own_transaction
 
     @property
     def is_async(self) -> bool:

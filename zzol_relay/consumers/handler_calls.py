@@ -10,10 +10,9 @@ from collections.abc import Iterator
 from typing import Any
 
 from zzol_relay.base.background.user_code import clear_stray_cancellations
-from zzol_relay.base.errors import ForbiddenTransitionError
+from zzol_relay.base.errors import ForbiddenTransitionError, RejectedError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.failures.transient_errors import transient_member
-from zzol_relay.consumers.monitoring.handler_checks import ResultCheck
 from zzol_relay.consumers.monitoring.handler_span import HandlerSpan
 from zzol_relay.consumers.sessions import Scope
 from zzol_relay.consumers.sql.inbox import Inbox, LaneProgress
@@ -32,6 +31,18 @@ class OutOfOrderError(Exception):
 
     The event becomes a dead letter instead of being rejected, so an operator can replay it after the missing events.
     """
+
+
+class PartlyCommittedError(Exception):
+    """The handler failed after SQL had committed some of its writes, so a retry would repeat them."""
+
+    def __init__(self, error: Exception) -> None:
+        super().__init__(
+            f"the handler raised {type(error).__name__} after a statement, such as a procedure call, had committed its"
+            " earlier writes; undo them before you replay the event"
+        )
+        self.__cause__ = error
+        self.__traceback__ = error.__traceback__
 
 
 @contextlib.contextmanager
@@ -67,20 +78,12 @@ class HandlerCalls:
         seconds: The total duration of all calls, excluding the inbox and savepoint statements.
         was_committed: Whether a handler ran a statement that commits, which releases the channel locks.
         needs_commit: Whether the transaction must commit before another handler runs (see ``sharing``).
+        allows_sharing: Whether the last handler could have shared its transaction, whatever the consumer declares.
     """
 
-    def __init__(
-        self,
-        scope: Scope,
-        inbox: Inbox,
-        results: ResultCheck,
-        span: HandlerSpan,
-        *,
-        shares: bool,
-    ) -> None:
+    def __init__(self, scope: Scope, inbox: Inbox, span: HandlerSpan, *, shares: bool) -> None:
         self._scope = scope
         self._inbox = inbox
-        self._results = results
         self._span = span
         self._shares = shares
         self._slice_ends = time.monotonic() + _TIME_SLICE_SECONDS
@@ -89,6 +92,7 @@ class HandlerCalls:
         self.seconds = 0.0
         self.was_committed = False
         self.needs_commit = False
+        self.allows_sharing = True
 
     @property
     def has_begun(self) -> bool:
@@ -111,14 +115,18 @@ class HandlerCalls:
         was_committed = functools.partial(self._inbox.has_stamp, scope.connection, progress)
         with scope.savepoint(was_committed) as outcome, self._measuring(event):
             with _translating_errors(event), converting_exit_exceptions():
-                result = scope.call_handler(event)
-            self._results.check(result)
+                scope.call_handler(event)
             scope.flush()
         error = outcome.error
         self.was_committed = outcome.committed
         if error is None:
             self.applied += 1
-            self.needs_commit = not (self._shares and scope.prepare_for_next())
+            self.allows_sharing = scope.allows_next()
+            self.needs_commit = not (self._shares and self.allows_sharing)
+            if not self.needs_commit:
+                scope.prepare_for_next()
+        elif self.was_committed and not isinstance(error, RejectedError):
+            error = PartlyCommittedError(error)
         elif self.applied and not self.was_committed and not scope.may_commit_after_failure():
             raise IncompleteRollbackError from error
         # If this handler forces a commit, leave its span open so that it includes the commit listeners' work.

@@ -27,7 +27,6 @@ from zzol_relay.base.redis.keys import AUTO_NAMED_SUFFIX
 from zzol_relay.base.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled, LoopFailed
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.failures.replay_queue import ReplayQueue
-from zzol_relay.consumers.monitoring.handler_checks import SkippedVersions, UndeclaredTypes
 from zzol_relay.consumers.monitoring.stalls import HeldLanes, Progress
 from zzol_relay.consumers.redis.group import Group, GroupGone, Received
 from zzol_relay.consumers.restarts import keep_running
@@ -55,6 +54,10 @@ class BatchExecutor(Protocol):
     @property
     def concurrency(self) -> int:
         """How many batches can run at the same time."""
+
+    @property
+    def could_share(self) -> bool:
+        """Whether ``own_transaction=False`` would let the recent handler calls share transactions. Thread-safe."""
 
     def start(self) -> None: ...
 
@@ -118,8 +121,6 @@ class ConsumerRunner:
         self._busy = 0
         self._held = HeldLanes(self._lanes.buffer.holds)
         self._progress = Progress()
-        self._skipped = SkippedVersions(consumer)
-        self._undeclared = UndeclaredTypes(consumer)
         # Shared by the workers, because an outage stops them all.
         self._outages = self._health(f"consumer {self.name}")
         self._stopping = False
@@ -179,6 +180,9 @@ class ConsumerRunner:
     def ignores_most(self) -> bool:
         """Return whether the consumer ignores most entries in a busy shard. Thread-safe."""
         return any(shard.ignores_most for shard in self._shards)
+
+    def could_share(self) -> bool:
+        return self._execution.could_share
 
     def stall_warning(self) -> str | None:
         """Return a warning for operators if the consumer has stalled while events are waiting. Thread-safe."""
@@ -386,10 +390,6 @@ class ConsumerRunner:
             self._acks[received.key].add(received, is_applied=is_applied)
             self._failing.pop((received.key, received.id), None)
             self._postponed.pop((received.key, received.id), None)
-            if received.skipped is not None:
-                self._skipped.warn(received.skipped, _event_or_entry_id(received))
-            if received.undeclared_type is not None:
-                self._undeclared.warn(received)
         result.retry_in = max(result.retry_in, self._held.record(result))
         self._report_failure(result)
         if len(result.handled) > 1:

@@ -57,8 +57,12 @@ class Scope(Protocol):
         """
         ...
 
-    def prepare_for_next(self) -> bool:
-        """Reset after a successful handler. Return whether another may share the transaction (see ``sharing``)."""
+    def allows_next(self) -> bool:
+        """Return whether another handler may share the transaction after a successful one (see ``sharing``)."""
+        ...
+
+    def prepare_for_next(self) -> None:
+        """Reset the ORM for the transaction's next handler."""
         ...
 
     def may_commit_after_failure(self) -> bool:
@@ -119,15 +123,15 @@ class SessionScope:
             session.flush()
         raise FlushError(f"the session has changes after {_MAX_FLUSHES} flushes; does a listener add some each time?")
 
-    def prepare_for_next(self) -> bool:
+    def allows_next(self) -> bool:
         if self._guard.gate.has_leftovers or self._savepoints.handler_options is not None:
             return False
-        if not self._sharing.is_pristine():
-            return False
+        return self._sharing.is_pristine()
+
+    def prepare_for_next(self) -> None:
         self.objects.keep()
         # Detach the objects as Session.close() would: they keep their values, and the next handler loads fresh ones.
         self._session.expunge_all()
-        return True
 
     def may_commit_after_failure(self) -> bool:
         return self._sharing.may_commit_after_failure()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from zzol_relay.base.database.failed_attempts import BACKEND_OUTAGE, WAITS_FOR_RELEASE, Wait
+from zzol_relay.base.database.failed_attempts import BACKEND_OUTAGE, WAITS_FOR_RELEASE, WAITS_FOR_VERSION, Wait
 from zzol_relay.base.matched_texts import OLDER_THAN_OUTBOX, REPLAY_DECLINED
 
 
@@ -22,6 +22,11 @@ _EXPLANATIONS = (
         WAITS_FOR_RELEASE,
         "The consumer didn't know this event's type or version. Such an event waits, without using up attempts, until"
         " you deploy a version of your application that handles it.",
+    ),
+    Explanation(
+        WAITS_FOR_VERSION,
+        "The event's version is newer than the consumer's versions option allows. It waits, without using up attempts,"
+        " until you deploy a version of your application that handles it.",
     ),
     Explanation(
         BACKEND_OUTAGE.strip(" ()"),

@@ -45,7 +45,7 @@ def consumer(
     retry_delay: Duration | None = None,
     retry_delay_max: Duration | None = None,
     dead_letter_stream: str | None = None,
-    own_transaction: bool = False,
+    own_transaction: bool | None = None,
     linger: Duration = 0.0,
     timeout: None = None,
 ) -> Callable[[H], H]:
@@ -61,8 +61,7 @@ def consumer(
     as handled. ``using`` defaults to the database that the stream is configured for. See ``Relay.consumer`` for the
     other arguments.
 
-    ``linger`` can cause deadlocks if the handler locks rows that your application's transactions also lock. ``timeout``
-    isn't supported, because Python can't interrupt the handler's thread.
+    ``timeout`` isn't supported, because Python can't interrupt the handler's thread.
     """
 
     def declare(handler: H) -> H:
@@ -85,7 +84,7 @@ def consumer(
         declared[name] = alias, Consumer(
             name=name,
             stream=source,
-            handler=_WithoutSession(handler),
+            handler=_WithoutSession(handler, handling.handler),
             types=handling.types,
             versions=dict(versions or {}),
             unknown=unknown,
@@ -94,7 +93,7 @@ def consumer(
             on_replay=on_replay,
             upcast=upcast,
             start=start,
-            begin=functools.partial(handler_transaction, alias, handling.handler),
+            begin=functools.partial(handler_transaction, alias),
             max_attempts=max_attempts,
             retry_delay=retry_delay,
             retry_delay_max=retry_delay_max,
@@ -112,13 +111,15 @@ def consumer(
 class _WithoutSession:
     """Adapts ``handler(event)`` to ``handler(session, event)``. A Django handler needs no SQLAlchemy session.
 
-    The field must be named ``func``, as in a partial: ``Consumer.package`` reads it to find the handler's package.
+    ``func`` is the application's function. ``Consumer.package`` reads that name, as in a partial, to find its package.
+    ``call`` is the same function, or a wrapper that builds the event's model.
     """
 
-    func: Callable[[InboundEvent], Any]
+    func: Callable[..., Any]
+    call: Callable[..., Any]
 
     def __call__(self, session: object, event: InboundEvent) -> Any:
-        return self.func(event)
+        return self.call(event)
 
 
 def _stream_with_groups(name: str, stream: str, streams: Mapping[str, Stream]) -> Stream:

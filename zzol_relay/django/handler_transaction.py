@@ -21,6 +21,7 @@ from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.log import get_logger
 from zzol_relay.consumers.handler_calls import converting_exit_exceptions
 from zzol_relay.consumers.sessions import Scope
+from zzol_relay.consumers.sql.committing_statements import refuse_commit
 from zzol_relay.consumers.transactions.savepoint import HandlerOutcome
 from zzol_relay.django.databases import borrowed
 from zzol_relay.django.replicas import reading_from_primary
@@ -115,7 +116,15 @@ class _Scope:
     def __init__(self, wrapper: Any, handler: Callable[[InboundEvent], object]) -> None:
         self._wrapper = wrapper
         self.connection = borrowed(wrapper)
-        self.call_handler = handler
+        self._handler = handler
+
+    def call_handler(self, event: InboundEvent) -> object:
+        with self._wrapper.execute_wrapper(self._refuse_commits):
+            return self._handler(event)
+
+    def _refuse_commits(self, execute: Callable[..., Any], statement: Any, *arguments: Any) -> Any:
+        refuse_commit(statement, self.connection.dialect)
+        return execute(statement, *arguments)
 
     def keeps_isolation_level(self) -> bool:
         return True
@@ -123,7 +132,10 @@ class _Scope:
     def flush(self) -> None:
         """Do nothing, because Django buffers no writes."""
 
-    def prepare_for_next(self) -> bool:
+    def prepare_for_next(self) -> None:
+        """Do nothing, because Django caches no objects."""
+
+    def allows_next(self) -> bool:
         # Don't share a transaction that has commit callbacks or recorded events. The callbacks must run before the next
         # handler, and that handler must not wait for a row lock while the events' channels are locked.
         return not self._wrapper.run_on_commit and not waits_for_commit(self._wrapper)

@@ -15,13 +15,13 @@ engine = create_engine("mysql+pymysql://app:secret@127.0.0.1/game")
 relay = Relay(engine, [Stream(name="orders", groups=True)], redis_url="redis://127.0.0.1:6379/0")
 
 
-@relay.consumer("mails", stream="orders", types=["paid"], own_transaction=True, max_attempts=3)
+@relay.consumer("mails", stream="orders", types=["paid"], max_attempts=3)
 def send_receipt(session, event):
     mail = {"to": event.data["email"], "subject": f"Order {event.key} is paid"}
     headers = {"Content-Type": "application/json", "Idempotency-Key": str(event.event_id)}
     request = urllib.request.Request("http://127.0.0.1:8025/send", json.dumps(mail).encode(), headers)
     try:
-        urllib.request.urlopen(request, timeout=5).close()
+        urllib.request.urlopen(request, timeout=5).close()  # noqa: S310 - the URL is always HTTP
     except urllib.error.HTTPError as error:
         error.close()
         if error.code == 429 or error.code >= 500:

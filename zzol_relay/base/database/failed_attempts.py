@@ -28,6 +28,8 @@ RETRYING = "RETRYING"
 ENDED = "ENDED"
 WAITS_FOR_RELEASE = 'with unknown="leave", it waits for a release'
 """Prefix of the wait reason when a consumer leaves an event for a newer release to handle."""
+WAITS_FOR_VERSION = 'with schema_version="newer", it waits for a release'
+"""The same for an event whose version is too new. The form matches the pattern by which 1.11 recognizes both waits."""
 BACKEND_OUTAGE = " (the webhook's backend is unavailable)"
 """Suffix of the error message when a webhook's backend isn't accepting any requests."""
 _MAX_ATTEMPT_TIMES = 20

@@ -60,6 +60,7 @@ class InboundEvent(Event, Generic[Data]):
         raw_data: The JSON payload exactly as it was sent, with numbers at full precision. For a binary payload, this is
             ``{"b64data": "..."}``.
         data_bytes: The original bytes of a binary payload. For other payloads, the same as ``raw_data``.
+        consumer: The name of the consumer that received the event.
     """
 
     if TYPE_CHECKING:
@@ -71,12 +72,21 @@ class InboundEvent(Event, Generic[Data]):
     replayed: bool = False
     raw_data: bytes = dataclasses.field(default=b"", repr=False, compare=False)
     data_bytes: bytes = dataclasses.field(default=b"", repr=False, compare=False)
+    consumer: str = dataclasses.field(default="", repr=False, compare=False)
+
+    def reply(self, type: str, data: Any = None, **changes: Any) -> Event:
+        """Create a reply like ``Event.reply``. Its ID also depends on ``consumer``, so each consumer can reply."""
+        if self.consumer and self.event_id is not None:
+            changes.setdefault("event_id", uuid.uuid5(self.event_id, f"reply of {self.consumer}:{type}"))
+        return Event.reply(self, type, data, **changes)
 
 
 keep_class_values(InboundEvent)
 
 
-def decode_event(stream: str, entry_id: str, fields: Mapping[str, bytes], deliveries: int) -> InboundEvent:
+def decode_event(
+    stream: str, entry_id: str, fields: Mapping[str, bytes], deliveries: int, consumer: str = ""
+) -> InboundEvent:
     """Decode a stream entry. Raise ``InvalidEventError`` if it isn't a valid event."""
     get = fields.get
     try:
@@ -99,6 +109,7 @@ def decode_event(stream: str, entry_id: str, fields: Mapping[str, bytes], delive
             data_bytes=bytes_of(data, get),
             sender=sender_of(get),
             tags=tags_of(get),
+            consumer=consumer,
         )
         validate(event)
         if event.stream != stream:
@@ -109,6 +120,6 @@ def decode_event(stream: str, entry_id: str, fields: Mapping[str, bytes], delive
             from zzol_relay.conversion.old_entries import as_today
 
             if converted := as_today(stream, fields):
-                return decode_event(stream, entry_id, converted, deliveries)
+                return decode_event(stream, entry_id, converted, deliveries, consumer)
         raise InvalidEventError("entry", f"{entry_id} of {stream} is not an event: {error}") from None
     return event

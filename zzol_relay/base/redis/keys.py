@@ -122,13 +122,6 @@ class ShardKeys:
         """Return the key of a consumer group's commit watermark, which is stored under the name "proof"."""
         return f"{self.stream}:group:{group}:proof"
 
-    def skipped(self, group: str) -> str:
-        """Return the key of the hash that tracks events a consumer skipped because their version is too new.
-
-        See ``shard_lease.lua``.
-        """
-        return f"{self.stream}:group:{group}:skipped"
-
     def deleted(self, group: str) -> str:
         """Return the key that lists the entries that were deleted before a consumer had handled them."""
         return f"{self.stream}:group:{group}:deleted"

@@ -28,7 +28,7 @@ from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.failures.failure_recorder import FailureRecorder
 from zzol_relay.consumers.failures.replay_queue import ReplayQueue
 from zzol_relay.consumers.failures.transient_errors import is_unavailable
-from zzol_relay.consumers.handler_calls import OutOfOrderError
+from zzol_relay.consumers.handler_calls import OutOfOrderError, PartlyCommittedError
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
 from zzol_relay.consumers.sql.dead_letter_queue import Replay
 from zzol_relay.consumers.sql.inbox import LaneHeldError
@@ -130,8 +130,8 @@ class FailurePolicy:
         self._failures.add(self._consumer.name, cause, failed=1)
         logged = redacting_exc_info(error, self._recorder.data(received))
         is_no_event = isinstance(error, InvalidEventError) and error.field == "entry"
-        # Retrying can't help if the entry isn't a valid event, or if earlier events are missing.
-        is_non_retryable = is_permanent or is_no_event or isinstance(error, OutOfOrderError)
+        # Retrying can't help if the entry isn't a valid event, earlier events are missing, or writes were committed.
+        is_non_retryable = is_permanent or is_no_event or isinstance(error, OutOfOrderError | PartlyCommittedError)
         is_taken_over = received.deliveries > 1 and not received.was_tried_here
         may_be_early = is_taken_over and self._refunds_early_tries and not is_non_retryable
         if may_be_early and (delay := await self._recorder.record_if_early(received, error, min_delay)):

@@ -8,7 +8,13 @@ from collections.abc import Collection
 
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.database.connections.errors import is_outage, log_failure
-from zzol_relay.base.database.failed_attempts import BACKEND_OUTAGE, WAITS_FOR_RELEASE, FailedAttempt, Wait
+from zzol_relay.base.database.failed_attempts import (
+    BACKEND_OUTAGE,
+    WAITS_FOR_RELEASE,
+    WAITS_FOR_VERSION,
+    FailedAttempt,
+    Wait,
+)
 from zzol_relay.base.errors import RetryLater
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting.error_report import MAX_ERROR, ErrorReport, redacted_reason, report_error, safe_str
@@ -137,8 +143,9 @@ class FailureRecorder:
 
     def report(self, received: Received, error: Exception) -> ErrorReport:
         """Describe the error, with the event's data redacted."""
-        # Don't redact the unknown="leave" reason: it contains no payload, and the discard operation matches its text.
-        waits_for_release = isinstance(error, RetryLater) and safe_str(error).startswith(WAITS_FOR_RELEASE)
+        # Don't redact a wait for a release: it contains no payload, and the discard operation matches its text.
+        reasons = (WAITS_FOR_RELEASE, WAITS_FOR_VERSION)
+        waits_for_release = isinstance(error, RetryLater) and safe_str(error).startswith(reasons)
         data = None if waits_for_release else self.data(received)
         report = report_error(error, data, self._consumer.package, self._consumer.handler)
         if not isinstance(error, RetryLater):

@@ -4,6 +4,5 @@
 2. ``activity``: summarizes the last minute for the heartbeat.
 3. ``stalls``: detects channels locked by another transaction, and consumers that make no progress.
 4. ``blocked_loop``: warns when a handler blocks the event loop.
-5. ``handler_checks``: detects handlers whose code never runs, and warns about skipped schema versions.
-6. ``ignored_entries``: detects a consumer that ignores most entries in a busy stream.
+5. ``ignored_entries``: detects a consumer that ignores most entries in a busy stream.
 """

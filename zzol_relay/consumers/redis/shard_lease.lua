@@ -9,8 +9,7 @@
 --       3 the live members (sorted set of tokens, scored by expiry time in milliseconds)
 --       4 the shard's metadata hash (birth, format)
 --       5 the group's commit watermark (see consumers/data_loss/bookmark.py)
---       6 skip: a hash of skipped events (count; since: the oldest entry's time; the latest type and version)
---         take, keep: the members whose database wasn't up within the last lease period (scored like 3)
+--       6 take, keep: the members whose database wasn't up within the last lease period (scored like 3)
 -- ARGV  1 action  2 member token  3 lease number, counted by the member  4 onward: the action's arguments
 --
 -- create(group, start ID, [time in ms])
@@ -24,8 +23,6 @@
 --   Return {1, new entries}, or {0} if the lease has ended.
 -- ack(group, generation, watermark, watermark TTL in ms, IDs...)
 --   Acknowledge the entries and store the watermark, unless the generation has changed.
--- skip(group, generation, watermark, watermark TTL in ms, count TTL in ms, type, version, IDs...)
---   Like ack, but also count the entries as skipped because their schema version is too new.
 -- oldest(group)
 --   Return {the lowest ID that the group still needs, the server time in ms}.
 -- again(group, member name, first ID, count)
@@ -95,34 +92,14 @@ if action == 'life' then
   return generation
 end
 
-local function count_skipped(acknowledged)
-  local known = redis.call('HMGET', KEYS[6], 'count', 'since')
-  local since = tonumber(known[2]) or math.huge
-  for i = 11, #ARGV do
-    since = math.min(since, tonumber(string.match(ARGV[i], '^%d+')))
-  end
-  local count = (tonumber(known[1]) or 0) + acknowledged
-  redis.call('HSET', KEYS[6], 'count', count, 'since', string.format('%.0f', since), 'type', ARGV[9], 'version', ARGV[10])
-  redis.call('PEXPIRE', KEYS[6], ARGV[8])
-end
-
-if action == 'ack' or action == 'skip' then
+if action == 'ack' then
   if ARGV[5] ~= generation then
     return false
   end
   if ARGV[6] ~= '' then
     redis.call('SET', KEYS[5], ARGV[6], 'PX', ARGV[7])
   end
-  if action == 'ack' then
-    return #ARGV > 7 and redis.call('XACK', KEYS[1], ARGV[4], unpack(ARGV, 8))
-  end
-  -- XACK counts only entries that were still pending, so repeating this call doesn't count them twice.
-  local acknowledged = redis.call('XACK', KEYS[1], ARGV[4], unpack(ARGV, 11))
-  if acknowledged > 0 then
-    -- A failure to store the count must not stop the consumer.
-    pcall(count_skipped, acknowledged)
-  end
-  return acknowledged
+  return #ARGV > 7 and redis.call('XACK', KEYS[1], ARGV[4], unpack(ARGV, 8))
 end
 
 local function last_read(name)

@@ -9,4 +9,5 @@
 6. ``routing``: chooses the inbox's connection when the handler's session uses several.
 7. ``server_sessions``: kills the database session of a handler that has timed out.
 8. ``replay_connection``: holds a webhook replay's locks while its request is in flight.
+9. ``committing_statements``: refuses the statements that would commit a handler's transaction.
 """

@@ -8,8 +8,12 @@ The inbox must use the same connection as the handler's writes, and that connect
 | another engine that can write to those tables | that engine |
 | a replica or another database | the consumer's copy of the relay's engine |
 
-The handler's models keep their routing, with one exception. A read engine that points to the same database on the same
-server would accept writes outside the inbox's transaction, so its statements are redirected to the inbox's connection.
+The handler's statements also use the inbox's connection if the session would send them to:
+
+- A replica. The handler could otherwise read an old row and overwrite a newer one.
+- Another engine for the same database on the same server, which would accept writes outside the inbox's transaction.
+
+Models of other databases keep their routing, and so does a statement that names its ``bind``.
 """
 
 from __future__ import annotations
@@ -17,7 +21,7 @@ from __future__ import annotations
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from sqlalchemy import Connection, Engine, false, text
+from sqlalchemy import Connection, Engine, Table, false, inspect, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
@@ -27,10 +31,6 @@ from zzol_relay.base.database.connections.routing import Bind, bind_in_flush, is
 from zzol_relay.base.database.sqlalchemy_private import session_binds
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.interruptions import is_interruption
-from zzol_relay.base.log import get_logger
-from zzol_relay.base.reporting.masking import mask_url
-
-_log = get_logger("zzol_relay.consumer")
 
 _DENIED = 1142
 _DIALECTS = ("mysql", "mariadb", "sqlite")
@@ -40,16 +40,15 @@ _DATABASE_IDENTITY = text("SELECT @@server_id, @@hostname, @@port, @@datadir, DA
 class Routing:
     """Routes one consumer's sessions. ``copy`` is the relay's ``engine`` with the consumer's isolation level."""
 
-    def __init__(self, consumer: str, tables: Tables, engine: Engine, copy: Engine | AsyncEngine) -> None:
-        self._consumer = consumer
+    def __init__(self, tables: Tables, engine: Engine, copy: Engine | AsyncEngine) -> None:
         self._tables = tables
         self._engine = engine
         self._copy = copy.sync_engine if isinstance(copy, AsyncEngine) else copy
         self._empty_write = tables.checkpoint.update().where(false()).values(last_sequence=0)
         self._writable: WeakSet[Engine] = WeakSet()
         self._replicas: WeakSet[Engine] = WeakSet()
+        self._tested: WeakSet[Engine] = WeakSet()
         self._identities: WeakKeyDictionary[Engine, object] = WeakKeyDictionary()
-        self._has_warned = False
 
     def connection_of(self, session: Session) -> Connection:
         """Return the connection to use for the inbox. Call this once, before the session's first statement."""
@@ -124,23 +123,30 @@ class Routing:
             chosen = self._substitute(of_class(*arguments, **keywords), session)
             if alias is not None and chosen is alias:
                 return ours
-            is_on_purpose = keywords.get("bind") is not None
-            if chosen is not ours and not is_on_purpose and not self._has_warned:
-                mapper = arguments[0] if arguments else keywords.get("mapper")
-                question = {"clause": keywords.get("clause")} if mapper is None else {"mapper": mapper}
-                self._warn_of_replica(chosen, ours, self._substitute(bind_in_flush(session, **question), session))
-            return chosen
+            if chosen is ours or keywords.get("bind") is not None:
+                return chosen
+            mapper = arguments[0] if arguments else keywords.get("mapper")
+            return ours if self._is_replica(chosen, ours, session, mapper, keywords.get("clause")) else chosen
 
         vars(session)["get_bind"] = get_bind
 
-    def _warn_of_replica(self, read: Bind | None, ours: Bind, written: Bind | None) -> None:
-        """Warn if a statement is routed to a replica, unless its model is both read and written in another database."""
-        if read is None or (written is not ours and read not in self._replicas):
-            return
-        self._has_warned = True
-        _log.warning(
-            "the session_class of a consumer sends statements to a replica, outside the handler's transaction, so the"
-            " handler can read old rows and overwrite newer ones; leave out session_class, or pass a subclass whose"
-            " get_bind() returns self.bind for the models of this database",
-            extra={"consumer": self._consumer, "engine": mask_url(str(read.engine.url))},
-        )
+    def _is_replica(self, read: Bind | None, ours: Bind, session: Session, mapper: Any, clause: Any) -> bool:
+        """Return whether ``read`` is a replica of ``ours``, given that the session chose it for a model or clause."""
+        if read is None:
+            return False
+        if read in self._replicas:
+            return True
+        questions = [{"clause": clause} if mapper is None else {"mapper": mapper}]
+        # A session may route by the kind of statement alone, so also ask where a write to the same table would go.
+        if mapper is not None and isinstance(table := getattr(inspect(mapper), "local_table", None), Table):
+            questions.append({"mapper": mapper, "clause": table.update()})
+        if any(self._substitute(bind_in_flush(session, **each), session) is ours for each in questions):
+            return True
+        return mapper is None and isinstance(read, Engine) and self._is_read_only_copy(read)
+
+    def _is_read_only_copy(self, engine: Engine) -> bool:
+        """Return whether the engine has the relay's tables, but on a read-only server. Each engine is tested once."""
+        if engine not in self._tested:
+            self._can_write(engine)
+            self._tested.add(engine)
+        return engine in self._replicas

@@ -23,7 +23,8 @@ inside ``Savepoints.around_handler``, which applies them.
    returned, and its flush and ``before_commit`` listeners have run. A later write raises an error, which is logged too.
    Late reads still work, and so do writes in an explicit ``begin()``. See ``late_use``.
 3. **A failed attempt leaves nothing behind,** even in ORM objects that the application keeps (``objects``). The
-   session, its transaction and its connection refuse ``commit()``. SQL that commits can only be detected afterwards.
+   session, its transaction and its connection refuse ``commit()`` and statements that commit. A commit in a stored
+   procedure can only be detected afterwards, and a failure is then not retried.
 4. **A handler's own failure is not an outage.** If its code cancels a statement, SQLAlchemy closes the connection, but
    the handler's error is still stored and uses an attempt. The exception is a handler that merely gave up waiting,
    because a slow database must never cost attempts. See ``SessionGuard.check``.

@@ -7,6 +7,7 @@ Transaction code is always synchronous. It runs on a thread for a ``def`` handle
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import functools
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager
@@ -14,13 +15,13 @@ from typing import Any, TypeVar, TypeVarTuple
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import StatementError
-from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
+from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
 from zzol_relay.base.background.event_loop import call_isolated
 from zzol_relay.base.background.executors import ResilientExecutor
-from zzol_relay.base.background.user_code import clear_stray_cancellations
+from zzol_relay.base.background.user_code import clear_stray_cancellations, run_owned
 from zzol_relay.base.database.connections.errors import is_denied, is_read_only
 from zzol_relay.base.database.connections.pool_share import PoolShare
 from zzol_relay.base.database.connections.tcp_limits import checking_out, limit_permanently, prepare_pool
@@ -28,10 +29,8 @@ from zzol_relay.base.database.sqlalchemy_private import check_commit_preparation
 from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.inbound_event import InboundEvent
-from zzol_relay.base.log import get_logger
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.handler_calls import HandlerCalls, converting_exit_exceptions
-from zzol_relay.consumers.monitoring.handler_checks import ResultCheck
 from zzol_relay.consumers.monitoring.handler_span import HandlerSpan
 from zzol_relay.consumers.sessions import Scope, SessionScope, handler_session_class
 from zzol_relay.consumers.sql.isolation import read_committed
@@ -42,8 +41,7 @@ from zzol_relay.consumers.transactions.guard import SessionGuard
 from zzol_relay.consumers.transactions.late_use import LateWrites
 from zzol_relay.consumers.transactions.stores import ConsumerStores
 from zzol_relay.consumers.transactions.transaction import Transaction
-
-_log = get_logger("zzol_relay.consumer")
+from zzol_relay.consumers.unfinished_work import call_and_await, call_and_wait, watched_session_class
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
@@ -65,7 +63,7 @@ class TransactionAdapter:
             )
         if consumer.timeout is not None:
             check_commit_preparation()
-        self.shares = not consumer.own_transaction
+        self.shares = consumer.shares
         """Whether several handlers may run in one transaction."""
         self._consumer = consumer
         self._is_async = consumer.is_async
@@ -73,21 +71,13 @@ class TransactionAdapter:
         self._database_timeout = context.settings.database_timeout
         self._bind: Any = read_committed(engine)
         self._engine = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
-        self._routing = Routing(consumer.name, stores.inbox.tables, self._engine, self._bind)
+        self._routing = Routing(stores.inbox.tables, self._engine, self._bind)
         self._share = share
-        self._results = ResultCheck(consumer)
         self._late_writes = LateWrites(consumer.name)
         self._threads: ResilientExecutor | None = None
 
     def start(self, concurrency: int) -> None:
         prepare_pool(self._engine)
-        session_class = self._consumer.session_class
-        if self._is_async and getattr(session_class, "run_sync", AsyncSession.run_sync) is not AsyncSession.run_sync:
-            _log.warning(
-                "a consumer's session_class overrides run_sync, which does not wrap the consumer's transaction;"
-                " put code that must wrap it into __aenter__ and __aexit__",
-                extra={"consumer": self._consumer.name},
-            )
         if not self._is_async:
             self._threads = ResilientExecutor(f"consumer-{self._consumer.name}", concurrency)
 
@@ -97,18 +87,25 @@ class TransactionAdapter:
             self._threads.shutdown(wait=False, cancel_futures=True)
 
     def run(self, function: Callable[[*Arguments], T], *arguments: *Arguments) -> Awaitable[T]:
-        """Run a function that opens a transaction: in a greenlet for an async handler, otherwise on a thread."""
+        """Run a function that opens a transaction: in a greenlet for an async handler, otherwise on a thread.
+
+        Each call gets a copy of the context, so a variable that a handler sets can't reach later transactions.
+        """
         if self._is_async:
-            return greenlet_spawn(function, *arguments)
+            return run_owned(functools.partial(greenlet_spawn, function, *arguments))
         loop = asyncio.get_running_loop()
-        return loop.run_in_executor(self._threads, functools.partial(call_isolated, loop, function, *arguments))
+
+        def in_own_context() -> T:
+            return contextvars.copy_context().run(function, *arguments)
+
+        return loop.run_in_executor(self._threads, call_isolated, loop, in_own_context)
 
     @contextmanager
     def begin(self, span: HandlerSpan) -> Iterator[Transaction[HandlerCalls]]:
         """Open a transaction for handlers. Commit at the end of the block, or roll back on an exception."""
         open_scope = self._session_scope if self._consumer.begin is None else self._foreign_scope
         with open_scope(span) as scope:
-            handlers = HandlerCalls(scope, self._stores.inbox, self._results, span, shares=self.shares)
+            handlers = HandlerCalls(scope, self._stores.inbox, span, shares=self.shares)
             has_fast_path = self._engine.dialect.name != "sqlite" and scope.keeps_isolation_level()
             yield Transaction(self._consumer, self._stores, scope.connection, handlers, has_fast_path=has_fast_path)
 
@@ -133,7 +130,8 @@ class TransactionAdapter:
     def _foreign_scope(self, span: HandlerSpan) -> Iterator[Scope]:
         """Open a transaction through another ORM, such as Django's."""
         assert self._consumer.begin is not None
-        with span, converting_exit_exceptions(), self._consumer.begin() as scope, _hiding_parameters():
+        call_handler = functools.partial(call_and_wait, self._consumer.handler, None)
+        with span, converting_exit_exceptions(), self._consumer.begin(call_handler) as scope, _hiding_parameters():
             limit_permanently(scope.connection.connection.dbapi_connection, self._database_timeout)
             yield scope
 
@@ -179,18 +177,17 @@ class TransactionAdapter:
         session_class = handler_session_class(chosen)
         if not self._is_async:
             with session_class(self._bind, expire_on_commit=False) as session:
-                yield session, functools.partial(handler, session)
+                yield session, functools.partial(call_and_wait, handler, session)
             return
-        outer = (chosen or AsyncSession)(self._bind, expire_on_commit=False, sync_session_class=session_class)
+        outer = watched_session_class(chosen)(self._bind, expire_on_commit=False, sync_session_class=session_class)
 
-        def call_handler(event: InboundEvent) -> object:
+        def call_handler(event: InboundEvent) -> None:
             try:
-                result = await_(handler(outer, event))
+                await_(call_and_await(handler, outer, event))
             except Exception:
                 clear_stray_cancellations()
                 raise
             clear_stray_cancellations()
-            return result
 
         try:
             with _Awaited(outer):

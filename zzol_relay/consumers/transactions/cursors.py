@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Self
@@ -88,6 +89,30 @@ class StreamCursor(GuardedCursor):
         if self.is_closed:
             raise RelayError("this streamed result was closed when its handler ended; read it inside the handler")
         return self._send(fetch, *arguments, **keywords)
+
+
+class BufferedCursor:
+    """A cursor that has read all its rows and no longer needs its connection, like those of the asyncio drivers."""
+
+    def __init__(self, cursor: Any) -> None:
+        self.description = cursor.description
+        self._rows = iter(cursor.fetchall())
+        self.rowcount = cursor.rowcount
+        self.lastrowid = cursor.lastrowid
+        self.arraysize = cursor.arraysize
+        cursor.close()
+
+    def fetchone(self) -> Any:
+        return next(self._rows, None)
+
+    def fetchmany(self, size: int | None = None) -> list[Any]:
+        return list(itertools.islice(self._rows, size or self.arraysize))
+
+    def fetchall(self) -> list[Any]:
+        return list(self._rows)
+
+    def close(self) -> None:
+        self._rows = iter(())
 
 
 def is_stream(result: object) -> bool:

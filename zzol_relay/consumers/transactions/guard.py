@@ -12,7 +12,7 @@ import functools
 import threading
 import weakref
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 from sqlalchemy import Connection, CursorResult, TextClause
 from sqlalchemy.exc import DBAPIError, PendingRollbackError
@@ -20,7 +20,8 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from zzol_relay.base.database.connections.errors import ConnectionLostError, RolledBackError, is_retryable
 from zzol_relay.base.database.connections.tcp_limits import Interrupter
-from zzol_relay.consumers.transactions.cursors import GuardedCursor, StreamCursor, is_stream
+from zzol_relay.consumers.sql.committing_statements import refuse_commit
+from zzol_relay.consumers.transactions.cursors import BufferedCursor, GuardedCursor, StreamCursor, is_stream
 from zzol_relay.consumers.transactions.gate import Gate, State, StillInUseError
 from zzol_relay.consumers.transactions.late_use import (
     LateWrites,
@@ -199,8 +200,7 @@ class SessionGuard:
             raise
         if isinstance(result, Connection | SessionTransaction):
             self._keeps_late_connection = True
-        # The garbage collector returns a synchronous connection to the pool, but it can't do that for an asyncio one.
-        if self.gate.is_async and not self._keeps_late_connection and not self._late_streams:
+        if not self._keeps_late_connection and not self._late_streams:
             self._end_late_transaction()
         return result
 
@@ -244,6 +244,8 @@ class SessionGuard:
 
     def _send(self, connection: Connection, send: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Run a statement or a fetch on one of the transaction's connections."""
+        if arguments:
+            refuse_commit(arguments[0], connection.dialect)
         gate = self.gate
         caller = gate.caller()
         is_guest = caller is not gate.owner
@@ -299,6 +301,8 @@ class SessionGuard:
             if is_stream(result):
                 self._late_streams += 1
                 result.cursor = GuardedCursor(result.cursor, result.connection, self._close_late_stream)
+            elif isinstance(result, CursorResult) and result.cursor is not None and not self.gate.is_async:
+                result.cursor = cast(Any, BufferedCursor(result.cursor))
             return result
 
         if self._session() is None:

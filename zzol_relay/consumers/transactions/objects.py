@@ -38,7 +38,9 @@ class ChangedObjects:
         changed = set()
         for instance in self._session.identity_map.values():
             state = inspect(instance)
-            if state in flushed.updated or self._session.is_modified(instance):
+            # is_modified() misses what a backref has queued for a collection that isn't loaded.
+            has_queued_change = any(key not in state.dict for key in state.committed_state)
+            if state in flushed.updated or has_queued_change or self._session.is_modified(instance):
                 changed.add(state)
         inserted = set(flushed.inserted) - {reference() for reference in self._earlier_inserts}
         deleted = set(flushed.deleted) - {reference() for reference in self._earlier_deletes}

@@ -34,7 +34,7 @@ class Decision(StrEnum):
     BLOCKED = "blocked"
     """An earlier event is a dead letter, and the consumer declared ``on_dead_letter="block"``."""
     IGNORED = "ignored"
-    """The consumer doesn't handle the event's type or schema version."""
+    """The consumer doesn't handle the event's type."""
 
 
 def decide(
@@ -104,7 +104,7 @@ def next_checkpoint(checkpoint: int, sequence: int | None, *, previous: int | No
 
 
 def checkpoint_after_ignored(checkpoint: int, sequence: int, *, previous: int | None, gap_timed_out: bool) -> int:
-    """Return the channel's checkpoint after ignoring an event because of its type or schema version.
+    """Return the channel's checkpoint after ignoring an event because of its type.
 
     The checkpoint doesn't skip over missing events: they may matter to the handler, so the next event it receives must
     report the gap. For example, at checkpoint 4, ignoring event 5 advances the checkpoint, but ignoring event 7

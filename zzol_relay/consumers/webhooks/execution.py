@@ -101,10 +101,12 @@ _Steps = Transaction[_EventCollector]
 class WebhookExecution:
     """Sends the requests of one webhook. Its transactions run on the relay's own ``database``."""
 
+    could_share = False
+
     def __init__(self, context: ConsumerContext, database: Database, stores: ConsumerStores) -> None:
         consumer = context.consumer
         assert consumer.webhook is not None
-        self.batch_size = BatchSize(context.settings.consumer_batch, shares=not consumer.own_transaction)
+        self.batch_size = BatchSize(context.settings.consumer_batch, shares=True)
         self.replays = ReplayQueue(stores.dead_letters, consumer.name)
         self._consumer = consumer
         self._settings = context.settings

@@ -53,20 +53,6 @@ class ShardInfo:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Skipped:
-    """A summary of the events in one shard that a consumer skipped because their version was too new.
-
-    ``since`` is the Unix timestamp of the oldest skipped entry. ``type`` and ``version`` describe the latest one.
-    """
-
-    consumer: str
-    count: int
-    since: float
-    type: str
-    version: str
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
 class Deleted:
     """The entries that were deleted from the shard ``key`` before a consumer had handled them.
 
@@ -100,7 +86,6 @@ class RedisState:
     limit: int
     policy: str
     streams: tuple[ShardInfo, ...]
-    skipped: tuple[Skipped, ...] = ()
     clients: int = 0
     max_clients: int = 0
     deleted: tuple[Deleted, ...] = ()
@@ -124,7 +109,6 @@ class Inspector:
         try:
             infos = [_info(client) for client in self.servers.all()]
             streams: dict[str, ShardInfo] = {}
-            skipped: list[Skipped] = []
             deleted: list[Deleted] = []
             for client, indexes in self._batches(keys):
                 pipeline = client.pipeline(transaction=False)
@@ -142,7 +126,6 @@ class Inspector:
                         unknown = str(reply).removeprefix(f"{FORMAT_ERROR_CODE} ")
                     stream = _stream(key, next(replies) if groups else ())
                     streams[key] = dataclasses.replace(stream, fault=fault, unknown_format=unknown)
-                skipped += _skipped(client, [streams[key] for key in own])
                 deleted += _deleted(client, [streams[key] for key in own])
         except RedisError as error:
             self.servers.refresh()
@@ -157,7 +140,6 @@ class Inspector:
             # If any cluster node has an unsafe eviction policy, report that policy.
             policy=min(policies, key=lambda policy: policy == "noeviction"),
             streams=tuple(streams[key] for key in keys),
-            skipped=tuple(skipped),
             clients=_clients(busiest),
             max_clients=int(busiest.get("maxclients", 0)),
             deleted=tuple(deleted),
@@ -315,18 +297,6 @@ def _stream(key: str, reply: Any) -> ShardInfo:
         return ShardInfo(key, None, "", ())
     length, last_id, groups = reply
     return ShardInfo(key, int(length), last_id, tuple(group_lag(*group) for group in groups))
-
-
-def _skipped(client: redis.Redis, shards: Sequence[ShardInfo]) -> Iterator[Skipped]:
-    """Read each group's count of skipped events. ``shard_lease.lua`` writes these hashes."""
-    groups = [(shard.key, group.name) for shard in shards for group in shard.groups]
-    pipeline = client.pipeline(transaction=False)
-    for key, name in groups:
-        pipeline.hmget(ShardKeys(key).skipped(name), ["count", "since", "type", "version"])
-    for (_, name), reply in zip(groups, pipeline.execute(raise_on_error=False), strict=True):
-        if isinstance(reply, list) and all(reply):
-            count, since_ms, type_, version = reply
-            yield Skipped(name, count=int(count), since=int(since_ms) / 1000, type=type_, version=version)
 
 
 def _deleted(client: redis.Redis, shards: Sequence[ShardInfo]) -> Iterator[Deleted]:
