@@ -1,11 +1,12 @@
 """Database URLs as other tools write them, on real servers, with and without a certificate."""
 
+import hashlib
 import queue
 import secrets
 import ssl
 
 import pytest
-from sqlalchemy import Boolean, Integer, create_engine, literal_column, select, text
+from sqlalchemy import Boolean, Integer, NullPool, create_engine, literal_column, make_url, select, text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import create_async_engine
 
@@ -161,7 +162,7 @@ def test_engines_that_pymysql_would_misread(tls_server, authority):
     assert encrypted(create_async_engine(url_of(tls_server, scheme="mysql+asyncmy"), connect_args={"ssl": True}))
     assert encrypted(create_async_engine(url_of(tls_server, "ssl=true", "mysql+asyncmy")))
     with pytest.raises(ConfigurationError, match="turns TLS off even for ssl_disabled=false"):
-        encrypted(create_engine(url_of(tls_server, f"ssl_ca={authority.ca}&ssl_disabled=false")))
+        Database(create_engine(url_of(tls_server, f"ssl_ca={authority.ca}&ssl_disabled=false")), Settings())
     assert encrypted(url_of(tls_server, "ssl_disabled=false"))
 
 
@@ -169,6 +170,20 @@ def test_engines_that_pymysql_would_misread(tls_server, authority):
 @pytest.mark.parametrize("password", ["100%", "비밀번호", "café", "a/b#c?d"])
 def test_passwords_as_they_are(tls_server, password):
     assert encrypted(new_user(tls_server, password) + "?ssl=true")
+
+
+@pytest.mark.extended
+def test_a_password_is_encoded_as_the_engine_encodes_it(tls_server):
+    """PyMySQL and the asyncio drivers send Latin-1, so that is what the account of a working engine has."""
+    url = make_url(new_user(tls_server, "café")).update_query_dict({"ssl_disabled": "true"})
+    digest = hashlib.sha1(hashlib.sha1("café".encode("latin-1")).digest()).hexdigest().upper()
+    root = create_engine(tls_server.url, poolclass=NullPool)
+    with root.begin() as connection:
+        connection.execute(text(f"SET PASSWORD FOR {url.username}@'127.0.0.1' = '*{digest}'"))
+    engine = create_engine(url, poolclass=NullPool)
+    engine.connect().close()
+    assert not encrypted(engine)
+    assert not encrypted(create_async_engine(url.set(drivername="mysql+asyncmy", query={})))
 
 
 @pytest.mark.extended

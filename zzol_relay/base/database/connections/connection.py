@@ -42,7 +42,12 @@ from zzol_relay.base.database.connections.errors import (
     is_retryable,
 )
 from zzol_relay.base.database.connections.limits import limits_of_relay
-from zzol_relay.base.database.connections.login import MODES, with_mysqlclient, with_pymysql
+from zzol_relay.base.database.connections.login import (
+    MODES,
+    refuse_misread_ssl_disabled,
+    with_mysqlclient,
+    with_pymysql,
+)
 from zzol_relay.base.database.connections.lookups import Lookups
 from zzol_relay.base.database.connections.outage_tracker import OutageTracker
 from zzol_relay.base.database.connections.sockets import close_inherited, open_fork_safe
@@ -137,7 +142,7 @@ class Database:
                 f"database_url: the driver of '{url.drivername}://' is not installed ({error.name}); install it, or"
                 " use PyMySQL, which comes with the relay: 'mysql+pymysql://'"
             ) from None
-        creator = connector(source, settings.database_timeout)
+        creator = connector(source, settings.database_timeout, is_given=source is self.source)
         self.lookups = Lookups(sync_url, creator, self._prepare, settings.database_timeout)
         engine = create_engine(
             sync_url,
@@ -344,13 +349,15 @@ class _Socket(socket.socket):
             super().settimeout(value)
 
 
-def connector(engine: Engine, timeout: float) -> Callable[[Any], Any]:
+def connector(engine: Engine, timeout: float, *, is_given: bool = False) -> Callable[[Any], Any]:
     """Return a ``creator`` that connects the way ``engine`` does, with read and write timeouts of ``timeout`` seconds.
 
     By default, drivers wait forever if a server accepts a connection and then stops responding. Raises
     ``ConfigurationError`` for an asyncio engine that can't connect without an event loop.
+
+    ``is_given`` means that the engine is the application's, so a password is encoded as its driver would encode it.
     """
-    open_connection = _opener(engine, timeout)
+    open_connection = _opener(engine, timeout, is_given)
 
     def connect(entry: Any) -> Any:
         try:
@@ -371,7 +378,7 @@ def connector(engine: Engine, timeout: float) -> Callable[[Any], Any]:
     return connect
 
 
-def _opener(engine: Engine, timeout: float) -> Callable[[Any], Any]:
+def _opener(engine: Engine, timeout: float, is_given: bool) -> Callable[[Any], Any]:
     dialect = engine.dialect
     uses_pymysql = dialect.is_async or dialect.loaded_dbapi.__name__ == "pymysql"
     if uses_pymysql:
@@ -386,6 +393,8 @@ def _opener(engine: Engine, timeout: float) -> Callable[[Any], Any]:
     engine_arguments, engine_keywords = connect_arguments(engine)
     if uses_pymysql and engine_keywords.get("ssl_mode") in MODES[2:]:
         check_encrypted_login()
+    if uses_pymysql:
+        refuse_misread_ssl_disabled(engine_keywords)
     if dialect.driver == "asyncmy":
         check_asyncmy(engine_keywords)
 
@@ -402,6 +411,9 @@ def _opener(engine: Engine, timeout: float) -> Callable[[Any], Any]:
                 )
             if connection is not None:
                 return connection
+        if is_given and uses_pymysql and isinstance(keywords.get("password"), str):
+            with suppress(UnicodeEncodeError):
+                keywords["password"] = keywords["password"].encode("latin-1")
         if dialect.is_async:
             return like_asyncio_driver(dialect.driver, _with_timeouts(keywords, "pymysql", timeout))
         login = with_pymysql if dialect.driver == "pymysql" else with_mysqlclient

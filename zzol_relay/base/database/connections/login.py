@@ -132,11 +132,16 @@ def read_ssl_switch(value: bool | str) -> bool:
         raise ConfigurationError(f"engine: ssl: {error}") from None
 
 
-def _normalize_tls_arguments(keywords: dict[str, Any]) -> None:
-    """Correct or refuse the arguments of an application's engine that PyMySQL would misread."""
+def refuse_misread_ssl_disabled(keywords: Mapping[str, Any]) -> None:
+    """Raise ``ConfigurationError`` for ``ssl_disabled=false`` in an engine's URL, which PyMySQL takes for true."""
     disabled = keywords.get("ssl_disabled")
     if isinstance(disabled, str) and disabled and not boolean(disabled):
         raise ConfigurationError(f"engine: PyMySQL turns TLS off even for ssl_disabled={disabled}; remove the option")
+
+
+def _normalize_tls_arguments(keywords: dict[str, Any]) -> None:
+    """Correct or refuse the arguments of an application's engine that PyMySQL would misread."""
+    refuse_misread_ssl_disabled(keywords)
     if isinstance(keywords.get("ssl"), bool | str):
         wanted = read_ssl_switch(keywords.pop("ssl"))
         keywords |= {"ssl": tls_context("REQUIRED", {})} if wanted else {}
