@@ -18,11 +18,12 @@ from sqlalchemy.exc import OperationalError
 
 from loadtest.harness.django_setup import database_entry
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
-from tests.support.outbox import column
+from tests.support.outbox import column, execute
 from tests.support.pages import Page
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, RecordingError, Settings, Stream
 from zzol_relay.base.database.migrate import pending_revisions, upgrade
+from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.django import get_relay, record
 from zzol_relay.django.config import configs
 from zzol_relay.django.databases import engine_of
@@ -219,6 +220,24 @@ def test_a_project_may_have_its_own_module_uwsgi(project, monkeypatch):
     monkeypatch.setitem(sys.modules, "uwsgi", types.ModuleType("uwsgi"))
     project(autostart=True)
     request_started.send(None)
+    wait_until(lambda: get_relay().health().ready)
+
+
+@ON_ONE_DATABASE
+def test_the_relay_waits_for_an_old_process_and_then_works(project, database, engine, caplog):
+    """Nothing would start the relay a second time, and the old process may have been killed a moment ago."""
+    InstanceStore(database).beat(b"o" * 16, "web-7", "1.10.0", "app", "closed", {})
+    project(autostart=True)
+    request_started.send(None)
+    transaction.atomic(record)("room:A", "t")
+    wait_until(lambda: "web-7 (1.10.0)" in " ".join(get_relay().health().reasons))
+    wait_until(lambda: "web-7 (1.10.0)" in caplog.text)
+    wait_until(lambda: len(column(engine, "SELECT name FROM zzol_relay_instance")) == 2)
+    assert column(engine, "SELECT status FROM zzol_outbox_event") == ["PENDING"]
+    assert column(engine, "SELECT name FROM zzol_relay_stream") == []
+
+    execute(engine, "UPDATE zzol_relay_instance SET beat_at = beat_at - INTERVAL 1 HOUR WHERE name = 'web-7'")
+    wait_until(lambda: column(engine, "SELECT status FROM zzol_outbox_event") == ["PUBLISHED"])
     wait_until(lambda: get_relay().health().ready)
 
 

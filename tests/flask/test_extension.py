@@ -12,10 +12,11 @@ from sqlalchemy import text
 
 from tests.support.consumers import ORDERS, add_numbers, group_is_done, write
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.outbox import column
+from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, InboundEvent, Relay, Stream, UnknownStreamError
 from zzol_relay.app.internals import process_of
+from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.flask import FlaskRelay
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
@@ -246,3 +247,14 @@ def test_a_stop_during_the_automatic_start_is_final(relay, create_app, monkeypat
     monkeypatch.setattr(type(process), "is_new", property(stop_after_the_check))
     app.test_client().get("/")
     assert not process.is_running()
+
+
+def test_the_relay_waits_for_an_old_process_and_then_works(create_app, relay, database, engine):
+    """Nothing would start the relay a second time, and the old process may have been killed a moment ago."""
+    InstanceStore(database).beat(b"o" * 16, "web-7", "1.10.0", "app", "closed", {})
+    app = create_app()
+    app.test_client().get("/")
+    with app.app_context():
+        wait_until(lambda: "web-7 (1.10.0)" in " ".join(relay.current.health().reasons))
+        execute(engine, "UPDATE zzol_relay_instance SET beat_at = beat_at - INTERVAL 1 HOUR WHERE name = 'web-7'")
+        wait_until(lambda: relay.current.health().ready)

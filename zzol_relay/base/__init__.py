@@ -28,5 +28,4 @@ The remaining modules are:
 - ``listening``: opens the listening sockets for ``serve`` and the dashboard.
 - ``matched_texts``: parts of messages that the relay's own code looks for.
 - ``plurals``: puts counts into messages.
-- ``pickling``: loads old pickles that lack newer fields.
 """

@@ -192,7 +192,7 @@ def _start(relay: Relay, lock: Any) -> None:
         with suppress(ConfigurationError, RuntimeError):
             if process_of(relay).is_new:
                 _stop_at_exit()
-                process_of(relay).start(restart=False)
+                process_of(relay).start(restart=False, may_wait=True)
     finally:
         lock.release()
 

@@ -138,7 +138,7 @@ class Lifecycle:
                 # Handlers must not use connections inherited from the parent process.
                 self._engine.dispose(close=False)
             # stop() may have been called since the check.
-            process.start(restart=False)
+            process.start(restart=False, may_wait=True)
         for declared in self._listeners:
             listener: Listener = in_app_context(self.app, declared.listener)
             socketio = self.app.extensions.get("socketio")
