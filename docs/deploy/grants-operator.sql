@@ -10,7 +10,7 @@ GRANT SELECT, INSERT, UPDATE (outcome, processed_at) ON `game`.`zzol_inbox_event
 GRANT SELECT ON `game`.`zzol_inbox_checkpoint` TO 'zzol_operator'@'%';
 GRANT SELECT, UPDATE (status, replays, updated_at) ON `game`.`zzol_inbox_dead_letter` TO 'zzol_operator'@'%';
 GRANT SELECT ON `game`.`zzol_relay_instance` TO 'zzol_operator'@'%';
-GRANT SELECT ON `game`.`zzol_relay_duty` TO 'zzol_operator'@'%';
+GRANT SELECT, UPDATE (progress) ON `game`.`zzol_relay_duty` TO 'zzol_operator'@'%';
 GRANT SELECT, INSERT ON `game`.`zzol_relay_audit` TO 'zzol_operator'@'%';
 GRANT SELECT, INSERT ON `game`.`zzol_relay_secret` TO 'zzol_operator'@'%';
 GRANT SELECT, INSERT, UPDATE ON `game`.`zzol_relay_shard` TO 'zzol_operator'@'%';

@@ -7,7 +7,8 @@ GRANT SELECT, INSERT, DELETE,
 GRANT SELECT, INSERT, UPDATE ON `game`.`zzol_outbox_channel` TO 'zzol_worker'@'%';
 GRANT SELECT ON `game`.`zzol_outbox_stream` TO 'zzol_worker'@'%';
 GRANT SELECT, INSERT, DELETE ON `game`.`zzol_outbox_undone` TO 'zzol_worker'@'%';
-GRANT SELECT, DELETE, UPDATE (due_at, ended_at, last_error) ON `game`.`zzol_outbox_scheduled` TO 'zzol_worker'@'%';
+GRANT SELECT, INSERT, DELETE, UPDATE (due_at, ended_at, last_error)
+    ON `game`.`zzol_outbox_scheduled` TO 'zzol_worker'@'%';
 GRANT SELECT, DELETE ON `game`.`zzol_inbox_event` TO 'zzol_worker'@'%';
 GRANT SELECT, DELETE ON `game`.`zzol_inbox_checkpoint` TO 'zzol_worker'@'%';
 GRANT SELECT, DELETE ON `game`.`zzol_inbox_dead_letter` TO 'zzol_worker'@'%';
@@ -17,7 +18,7 @@ GRANT SELECT, DELETE ON `game`.`zzol_relay_audit` TO 'zzol_worker'@'%';
 GRANT SELECT ON `game`.`zzol_relay_secret` TO 'zzol_worker'@'%';
 GRANT SELECT, INSERT, UPDATE ON `game`.`zzol_relay_shard` TO 'zzol_worker'@'%';
 GRANT SELECT, INSERT, UPDATE ON `game`.`zzol_relay_check` TO 'zzol_worker'@'%';
-GRANT SELECT, UPDATE ON `game`.`zzol_relay_stream` TO 'zzol_worker'@'%';
+GRANT SELECT, INSERT, UPDATE ON `game`.`zzol_relay_stream` TO 'zzol_worker'@'%';
 GRANT SELECT, INSERT, UPDATE, DELETE ON `game`.`zzol_relay_failure` TO 'zzol_worker'@'%';
 GRANT SELECT ON `game`.`zzol_relay_pause` TO 'zzol_worker'@'%';
 GRANT SELECT ON `game`.`zzol_relay_block` TO 'zzol_worker'@'%';

@@ -76,6 +76,7 @@ _GUIDES = {
     "database-restored": "[Failovers and restores](../running/failovers.md#tell-the-relay-of-a-restore)",
     "reshard": "[Resharding](../running/maintenance.md#resharding)",
     "cleanup": "[The daily cleanup](../running/retention.md#the-daily-cleanup)",
+    "recurring": "[Recurring events](events.md#recurring-events)",
     "forget-per-user": "[Private data](../clients/private-data.md#rename-the-field-or-remove-the-rule)",
 }
 """Where the manual explains each command."""

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import dataclasses
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from zzol_relay.app import Relay
-from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.config.settings import Settings, Stream
+from zzol_relay.base.config.settings_file import require_variables
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.cli import logs
+
+if TYPE_CHECKING:
+    from zzol_relay.server.config import Config
 
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
@@ -33,6 +37,14 @@ class Options:
     def start_logging(self, default_level: str) -> None:
         """Log to stderr. ``--log-level`` overrides ``default_level``."""
         logs.configure(self.log_level or default_level, json=self.log_json)
+
+    def streams_in_file(self, *more_keys: str) -> Config:
+        """Load only the file's streams and ``more_keys``. The other keys may use variables that only servers have."""
+        from zzol_relay.server.config import load_config
+
+        require_variables([self.file.get(name) for name in ("streams", *more_keys)])
+        names = self.file.keys() & {"streams", "webhooks", "presence", *more_keys}
+        return load_config({name: self.file[name] for name in names}, {})
 
 
 def options_of(context: typer.Context) -> Options:
@@ -57,14 +69,14 @@ def open_relay(options: Options) -> Iterator[Relay]:
         relay.stop()
 
 
-def make_relay(settings: Settings) -> Relay:
-    """Create a relay that declares no streams. Raise ``ConfigurationError`` if a URL is missing or invalid."""
+def make_relay(settings: Settings, streams: Iterable[Stream] = ()) -> Relay:
+    """Create a relay that is a worker. Raise ``ConfigurationError`` if a URL is missing or invalid."""
     if not settings.database_url:
         raise ConfigurationError(
             "no database URL: use --database-url, ZZOL_DATABASE_URL, database_url in the --config file,"
             " or ZZOL_DATABASE_URL_FILE"
         )
-    return Relay(settings.database_url, settings=settings, worker=True)
+    return Relay(settings.database_url, streams, settings=settings, worker=True)
 
 
 def confirm(question: str, yes: bool) -> None:

@@ -23,6 +23,7 @@ from zzol_relay.cli.init import init
 from zzol_relay.cli.loadtest import loadtest
 from zzol_relay.cli.migrate import migrate
 from zzol_relay.cli.pause import pause, resume
+from zzol_relay.cli.recurring import app as recurring
 from zzol_relay.cli.republish import dismiss_loss, republish
 from zzol_relay.cli.reshard import reshard
 from zzol_relay.cli.retries import app as retries
@@ -54,7 +55,7 @@ _SECTIONS = {
     "Run": ("worker", "serve", "dashboard", "loadtest"),
     "See and solve problems": ("status", "find", "dead-letters", "retries", "pause", "resume"),
     "After Redis or the database has lost data": ("republish", "dismiss-loss", "undone", "database-restored"),
-    "Maintenance": ("reshard", "recover", "cleanup", "forget-per-user"),
+    "Maintenance": ("reshard", "recover", "cleanup", "recurring", "forget-per-user"),
 }
 """The commands as ``--help`` lists them."""
 
@@ -118,6 +119,7 @@ app.command("republish")(republish)
 app.command("dismiss-loss")(dismiss_loss)
 app.command("recover")(recover)
 app.command("cleanup")(cleanup)
+app.add_typer(recurring, name="recurring")
 app.command("forget-per-user")(forget_per_user)
 app.command("settings")(settings)
 app.command("schema")(print_schema)

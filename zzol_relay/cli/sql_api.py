@@ -8,7 +8,6 @@ import typer
 
 from zzol_relay import sql_api
 from zzol_relay.base.config.settings import Stream
-from zzol_relay.base.config.settings_file import require_variables
 from zzol_relay.cli.context import make_relay, options_of
 
 app = typer.Typer(
@@ -35,12 +34,7 @@ def install(
         raise typer.BadParameter("does not work with --sql", param_hint="--change")
     streams = [_stream(each) for each in stream or ()]
     if "streams" in options.file:
-        from zzol_relay.server.config import load_config
-
-        require_variables(options.file["streams"])
-        # Load only the stream-related keys. The others may use environment variables that are set only on the servers.
-        about_streams = {name: options.file[name] for name in options.file.keys() & {"streams", "webhooks", "presence"}}
-        streams += load_config(about_streams, {}).streams.values()
+        streams += options.streams_in_file().streams.values()
     if sql:
         print(sql_api.script(streams, options.settings), end="")
         return

@@ -19,6 +19,7 @@ from zzol_relay.app.internals import process_of
 from zzol_relay.base.database.early_tables import CONVERT_FIRST, EARLY
 from zzol_relay.base.database.migrate import current_revision, pending_revisions
 from zzol_relay.base.errors import ConfigurationError, SchemaError
+from zzol_relay.base.events.event import Event
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.signals import StopReasons, end_on_next_signal, wait_for_duplicates
 from zzol_relay.cli.application import RelayOnLoop, import_relay
@@ -51,9 +52,10 @@ def worker(
     """Run the fallback scheduler, and optionally consumers.
 
     The fallback scheduler (the outbox poller) publishes events that weren't sent right after their commit. It also
-    takes over events from dead workers and runs the daily cleanup. You can run any number of workers. A worker starts
-    and keeps running even if the database or Redis is unavailable, and resumes work as soon as they are back. It exits
-    with code 4 if its startup check finds missing or outdated tables.
+    takes over events from dead workers, runs the daily cleanup, and records the recurring events of the --config file.
+    You can run any number of workers. A worker starts and keeps running even if the database or Redis is unavailable,
+    and resumes work as soon as they are back. It exits with code 4 if its startup check finds missing or outdated
+    tables.
 
     To run consumers and webhooks too, specify your application. For example, "zzol-relay worker game.consumers:relay"
     imports game/consumers.py from the current folder, and runs that relay with the relay's own settings. Only the
@@ -67,7 +69,7 @@ def worker(
     options.start_logging("info")
     run: Callable[[], object]
     if application is None:
-        relay = make_relay(options.settings)
+        relay = _relay_with_schedules(options) if options.file.get("recurring") else make_relay(options.settings)
         # If a signal has already stopped the relay, restart=False keeps this call from starting it.
         run = functools.partial(process_of(relay).start, restart=False)
         stop = relay.stop
@@ -123,6 +125,15 @@ def cleanup(context: typer.Context) -> None:
     with open_relay(options_of(context)) as relay:
         deleted = relay.cleanup()
     print("another process is cleaning up" if deleted is None else f"deleted {deleted}")
+
+
+def _relay_with_schedules(options: Options) -> Relay:
+    config = options.streams_in_file("recurring")
+    used = {Event(schedule.channel, schedule.type).stream for schedule in config.recurring}
+    relay = make_relay(options.settings, [config.streams[name] for name in used])
+    for schedule in config.recurring:
+        process_of(relay).add_schedule(schedule)
+    return relay
 
 
 def _relay_of(application: str, options: Options) -> Relay:

@@ -110,6 +110,7 @@ def make_dashboard(
         Route("/audit", site.page(events.audit)),
         Route("/scheduled", site.page(ScheduledPages(site).list)),
         Route("/scheduled/cancel", site.action(ScheduledPages(site).cancel), methods=["POST"]),
+        Route("/scheduled/retire", site.action(ScheduledPages(site).retire), methods=["POST"]),
         Mount("/static", _Static(packages=[("zzol_relay.dashboard", "static")])),
     ]
     errors = (HTTPException, SQLAlchemyError, SchemaError, ConfigurationError, InvalidEventError, BrokerError)

@@ -154,7 +154,7 @@ def _config(values: dict[str, Any], testing: bool) -> Config:
         worker=read("worker", values.pop("worker", True), bool),
         autostart=read("autostart", values.pop("autostart", not testing), bool),
         observers=tuple(map(_observer, _listed("observers", values.pop("observers", ())))),
-        recurring=read_schedules("recurring", values.pop("recurring", ()), streams),
+        recurring=read_schedules("recurring", values.pop("recurring", ()), streams, django_settings.TIME_ZONE or "UTC"),
         settings=Settings.load(**values, database_url=""),
     )
 

@@ -49,9 +49,12 @@ COMMANDS = (
     "dead-letters replay --all --consumer c0 --yes", "dead-letters discard --all --consumer c1 --yes",
     "undone list", "undone show {undone}", "undone export", "undone discard --all --yes",
     "republish --since 1m --yes", "dismiss-loss --yes", "forget-per-user room", "reshard chat {shards}",
-    "database-restored",
+    "recurring list", "recurring retire room:7 none", "database-restored",
 )  # fmt: skip
-EXIT_WITH_1 = {"status --health", "find --correlation none", "find none", "dismiss-loss --yes", "forget-per-user room"}
+EXIT_WITH_1 = {
+    "status --health", "find --correlation none", "find none", "dismiss-loss --yes", "forget-per-user room",
+    "recurring retire room:7 none",
+}  # fmt: skip
 """They find dead letters, or nothing."""
 NOT_MEASURED = {"init", "schema", "loadtest", "worker", "serve", "dashboard"}
 """They read no tables, or run until they are stopped."""

@@ -10,6 +10,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 from tests.support import grants
+from tests.support.cli import run_cli
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.streams import entries
@@ -53,6 +54,18 @@ def declare(engine, make_relay):
 def url_of(engine):
     """``url_of("app")`` creates a user with the documented grants. These tables have no migration history."""
     return lambda user: grants.create_user(engine, user, without="alembic").render_as_string(hide_password=False)
+
+
+@pytest.fixture
+def revoked(engine, url_of):
+    """``revoked("worker", "INSERT", "outbox_scheduled")`` creates a user that lacks one of the documented grants."""
+
+    def make(user, privilege, table):
+        url = url_of(user)
+        execute(engine, f"REVOKE {privilege} ON zzol_{table} FROM '{sqlalchemy.make_url(url).username}'@'127.0.0.1'")
+        return url
+
+    return make
 
 
 def planned(engine):
@@ -102,6 +115,67 @@ def test_a_changed_schedule_settles_the_old_one_and_starts_now(declare, check_at
     assert planned(engine) == ["10:00", "11:15"]
 
 
+@pytest.mark.parametrize(
+    ("cron", "day", "time", "is_recorded"),
+    [
+        ("0 0 1 4 *", "2020-04-07", "23:59", True),
+        ("0 0 1 4 *", "2020-04-08", "00:00", False),
+        ("0 0 1 7 *", "2020-04-01", "00:59", True),
+        ("0 0 1 7 *", "2020-04-01", "01:00", False),
+    ],
+)
+def test_an_old_occurrence_is_reported_instead_of_recorded(cron, day, time, is_recorded, declare, check_at, engine):
+    check_at("12:00", declare("0 0 1 4 *"))
+    relay = declare(cron)
+    check_at(time, relay, declare(cron), day=day)
+    assert planned(engine) == (["00:00"] if is_recorded else [])
+    assert findings(relay) == ([] if is_recorded else ["recurring-missed:room:A reset"])
+    check_at("12:00", relay, day="2020-04-10")
+    assert findings(relay) == []
+    assert len(planned(engine)) == is_recorded
+
+
+def test_a_schedule_that_nobody_declares_is_reported_until_it_is_retired(declare, check_at, engine, url_of, make_relay):
+    operator = {"ZZOL_DATABASE_URL": url_of("operator")}
+    relay = declare()
+    check_at("09:30", relay)
+    relay.beat()
+    assert run_cli("recurring", "retire", "room:A", "reset", **operator).code == 1
+    execute(engine, "DELETE FROM zzol_relay_instance")
+    other = make_relay(engine, start=False)
+    assert findings(other) == ["recurring-undeclared:room:A reset"]
+    assert '"declared": false' in run_cli("recurring", "list", "--json", **operator).out
+    assert run_cli("recurring", "retire", "room:A", "reset", "--by", "ann", **operator).code == 0
+    assert findings(other) == []
+    assert column(engine, "SELECT actor FROM zzol_relay_audit WHERE action = 'retire'") == ["ann"]
+    relay = declare()
+    check_at("11:30", relay)
+    check_at("12:00", relay)
+    assert planned(engine) == ["12:00"]
+
+
+def test_retiring_names_the_grant_that_it_lacks(declare, check_at, revoked):
+    check_at("09:30", declare())
+    url = revoked("operator", "UPDATE (progress)", "relay_duty")
+    assert "UPDATE (progress)" in run_cli("recurring", "retire", "room:A", "reset", ZZOL_DATABASE_URL=url).err
+
+
+def test_a_heartbeat_only_names_its_list_and_unused_lists_are_overwritten(declare, check_at, engine):
+    def lists():
+        return column(engine, "SELECT name FROM zzol_relay_duty WHERE name LIKE 'crons:%'")
+
+    running = declare("1 * * * *")
+    check_at("09:30", running, declare("2 * * * *"))
+    running.beat()
+    assert b"room:A" not in column(engine, "SELECT counters FROM zzol_relay_instance")[0]
+    for minute in (3, 4):
+        execute(engine, "UPDATE zzol_relay_duty SET last_run_at = '2020-01-01' WHERE name LIKE 'crons:%'")
+        latest = declare(f"{minute} * * * *")
+        check_at("09:30", latest)
+    assert len(lists()) == 2
+    assert findings(latest) == ["recurring-differs:room:A reset"]
+
+
 def test_two_versions_both_occur_and_share_common_times(declare, check_at, engine):
     old, new = declare("*/20 * * * *"), declare("*/30 * * * *")
     for time in ("09:10", "09:20", "09:30", "09:40", "10:00"):
@@ -146,11 +220,11 @@ def test_status_reports_a_schedule_that_a_wrong_clock_has_advanced(declare, chec
     assert findings(relay) == ["recurring-ahead:room:A reset"]
 
 
-def test_status_reports_an_overdue_schedule_until_it_is_recorded(declare, check_at, engine, url_of):
-    relay = declare(database=url_of("worker"))
-    check_at("09:30", relay)
-    with pytest.raises(sqlalchemy.exc.DBAPIError, match="denied"):
-        check_at("10:01", relay)
+def test_status_reports_an_overdue_schedule_until_it_is_recorded(declare, check_at, engine, revoked, caplog):
+    relay = declare(database=revoked("worker", "INSERT", "outbox_scheduled"))
+    for time in ("09:30", "10:01", "10:01"):
+        check_at(time, relay)
+    assert caplog.text.count("grant its database user INSERT") == 1
     relay.beat()
     other = declare()
     assert findings(other) == ["recurring-overdue:room:A reset"]
@@ -160,19 +234,18 @@ def test_status_reports_an_overdue_schedule_until_it_is_recorded(declare, check_
     assert planned(engine) == ["10:00"]
 
 
-def test_status_reports_every_overdue_schedule_including_a_changed_one(declare, check_at, url_of):
-    check_at("07:30", declare("0 8 * * *"))
-    relay = declare(database=url_of("worker"))
+def test_status_reports_every_overdue_schedule_including_a_changed_one(declare, check_at, revoked):
+    check_at("07:30", declare("20 9 * * *"))
+    relay = declare(database=revoked("worker", "INSERT", "outbox_scheduled"))
     relay.recurring("room:B", "reset", cron=HOURLY)
     for time in ("09:30", "10:01"):
-        with pytest.raises(sqlalchemy.exc.DBAPIError, match="denied"):
-            check_at(time, relay)
+        check_at(time, relay)
     assert findings(relay) == ["recurring-overdue:room:A reset", "recurring-overdue:room:B reset"]
 
 
-def test_the_documented_grants_are_enough(declare, url_of, make_relay, redis_client):
-    make_relay(url_of("worker"), [])
-    declare(EVERY_SECOND, url_of("app"), worker=False).start()
+@pytest.mark.parametrize("user", ["app", "worker"])
+def test_the_documented_grants_are_enough(user, declare, url_of, make_relay, redis_client):
+    declare(EVERY_SECOND, url_of(user)).start()
     wait_until(lambda: len(entries(redis_client)) >= 2)
     assert entries(redis_client)[0].data == {"coins": 5}
     operator = make_relay(url_of("operator"), [], start=False)
@@ -224,7 +297,7 @@ def test_a_relay_without_schedules_has_no_job_and_reads_nothing(make_relay, engi
     monkeypatch.setattr(RecurringStore, "read", lambda *arguments: reads.append(arguments))
     relay = make_relay(engine)
     relay.run_once()
-    assert findings(relay) == []
+    relay.beat()
     assert "recurring" not in relay.health().loops
     assert reads == []
 
@@ -242,17 +315,21 @@ async def test_nothing_recurs_during_pass_time(declare, engine, monkeypatch):
 
 
 @ON_ONE_DATABASE
-def test_the_page_describes_a_schedule_and_a_removed_one_causes_no_finding(declare, check_at, admin, producer):
+def test_the_page_describes_a_schedule_and_retires_a_removed_one(declare, check_at, admin, engine):
     relay = declare("0 4 * * *", timezone="Asia/Seoul")
     check_at("09:30", relay)
     check_at("19:00", relay)
     assert "no running process declares it" in admin.get("/scheduled").text
-    assert findings(producer) == []
     relay.beat()
     page = admin.get("/scheduled").text
     for expected in ("At 04:00 every day", "Asia/Seoul", "2020-01-01 19:00:00", "2020-01-02 19:00:00"):
         assert expected in page
     assert "Asia/Seoul" not in admin.get("/scheduled?q=room:B").text
+    form = {"channel": "room:A", "type": "reset"}
+    assert admin.post("/scheduled/retire", form).status == 409
+    execute(engine, "DELETE FROM zzol_relay_instance")
+    admin.post("/scheduled/retire", form)
+    assert "Asia/Seoul" not in admin.get("/scheduled").text
 
 
 @ON_ONE_DATABASE

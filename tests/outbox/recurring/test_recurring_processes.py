@@ -65,15 +65,10 @@ settings.configure(
     ZZOL_RELAY={"streams": ["room"], "recurring": [{"channel": "room:A", "type": "reset", "cron": "* * * * * *"}]},
 )
 django.setup()
-from zzol_relay.app.internals import process_of
-from zzol_relay.django import get_relay
 from zzol_relay.django.management.commands.zzol_worker import Command
-from zzol_relay.django.relays import new_relay
 
 (worker,) = Command().make_relays(["default"], {})
-assert not process_of(worker).declared_schedules.are_enabled
-new_relay()
-get_relay().start()
+worker.start()
 threading.Event().wait()
 """
 SERVED = """
@@ -96,9 +91,11 @@ def test_a_program_records_its_schedule(program, run_child, cli_env, redis_clien
     assert child.running, child.errors
 
 
-def test_the_server_records_its_schedule(run_child, cli_env, redis_client, tmp_path):
+@pytest.mark.parametrize("command", ["serve", "worker"])
+def test_a_command_records_the_schedule_in_its_file(command, run_child, cli_env, redis_client, tmp_path):
     (tmp_path / "relay.toml").write_text(SERVED)
-    child = run_child(WORKER, "serve", "--migrate", "--config", str(tmp_path / "relay.toml"), **cli_env)
+    run_cli("migrate", **cli_env)
+    child = run_child(WORKER, "--config", str(tmp_path / "relay.toml"), command, **cli_env)
     wait_until(lambda: entries(redis_client) or not child.running)
     assert child.running, child.lines
     assert entries(redis_client)[0].data == {"bonus": 1.5}

@@ -48,7 +48,7 @@ _MAINTENANCE: dict[str, TableNeeds] = {
     "relay_block": _READ,
     "relay_shard": {"SELECT": (), "INSERT": (), "UPDATE": ()},
     "relay_check": {"SELECT": (), "INSERT": (), "UPDATE": ()},
-    "relay_stream": {"SELECT": (), "UPDATE": ()},
+    "relay_stream": {"SELECT": (), "INSERT": (), "UPDATE": ()},
 }
 _INBOX_MAINTENANCE: dict[str, TableNeeds] = {
     "inbox_event": {"SELECT": (), "DELETE": ()},
@@ -82,17 +82,15 @@ NEEDS: dict[Role, Needs] = {
             "outbox_scheduled": {"SELECT": (), "INSERT": (), "UPDATE": _SCHEDULED, "DELETE": ()},
             **_CONSUMED,
             **_MAINTENANCE,
-            # Applications need INSERT to declare streams.
-            "relay_stream": {"SELECT": (), "INSERT": (), "UPDATE": ()},
         },
         _PUBLISH | _GROUPS | _HUB | {"pexpire", "xread", "xrevrange"},
     ),
     "worker": Needs(
         {
-            # Workers need INSERT to record scheduled events.
+            # Workers need INSERT to record scheduled and recurring events.
             "outbox_event": {"SELECT": (), "INSERT": (), "UPDATE": _DELIVERED, "DELETE": ()},
             "outbox_channel": {"SELECT": (), "INSERT": (), "UPDATE": ()},
-            "outbox_scheduled": {"SELECT": (), "UPDATE": _SCHEDULED, "DELETE": ()},
+            "outbox_scheduled": {"SELECT": (), "INSERT": (), "UPDATE": _SCHEDULED, "DELETE": ()},
             **_INBOX_MAINTENANCE,
             **_MAINTENANCE,
         },
@@ -109,7 +107,7 @@ NEEDS: dict[Role, Needs] = {
             "outbox_scheduled": {"SELECT": (), "UPDATE": ("due_at", "ended_at")},
             "outbox_undone": {"SELECT": (), "UPDATE": ("status", "updated_at")},
             "relay_instance": _READ,
-            "relay_duty": _READ,
+            "relay_duty": {"SELECT": (), "UPDATE": ("progress",)},
             "relay_failure": {"SELECT": (), "UPDATE": ("next_at",)},
             "relay_pause": {"SELECT": (), "INSERT": (), "DELETE": ()},
             "relay_block": _READ,

@@ -59,6 +59,7 @@ def new_schedule(channel: str, type: str, data: Any = None, *, cron: str, timezo
             if not isinstance(value, str):
                 raise ConfigurationError(f"{name} must be a string, not {value!r}")
         times = Cron(" ".join(cron.split()), str(timezone))
+        times.refuse_if_misleading()
     except ConfigurationError as error:
         raise ConfigurationError(f"recurring event {label_of(channel, type)}: {error}") from None
     return Schedule(channel, type, copy.deepcopy(data), times)
@@ -71,8 +72,13 @@ def refuse_duplicate(schedule: Schedule, others: Collection[Schedule]) -> None:
         )
 
 
-def read_schedules(where: str, tables: object, streams: Collection[str]) -> tuple[Schedule, ...]:
-    """Build the schedules that a configuration lists. ``where`` names the list in error messages."""
+def read_schedules(
+    where: str, tables: object, streams: Collection[str], project_zone: str = "UTC"
+) -> tuple[Schedule, ...]:
+    """Build the schedules that a configuration lists. ``where`` names the list in error messages.
+
+    If ``project_zone`` isn't UTC, a schedule without a zone could mean either, so it must not depend on the zone.
+    """
     if not isinstance(tables, list | tuple) or not all(isinstance(table, Mapping) for table in tables):
         raise ConfigurationError(f"{where} must be a list of schedules, each with a channel, type and cron")
     schedules: list[Schedule] = []
@@ -85,6 +91,13 @@ def read_schedules(where: str, tables: object, streams: Collection[str]) -> tupl
             if name not in fields:
                 raise ConfigurationError(f"{where}: {name} is missing")
         schedule = new_schedule(**fields)
+        is_utc = project_zone.removeprefix("Etc/") in ("UTC", "GMT")
+        if not (is_utc or "timezone" in fields or schedule.cron.is_every_hour):
+            raise ConfigurationError(
+                f"{where}: {schedule.label} must name its time zone, because TIME_ZONE is {project_zone!r}. Add"
+                f' "timezone": "{project_zone}" for local times, or "timezone": "UTC" to keep the times of a schedule'
+                " that is already running"
+            )
         event = Event(schedule.channel, schedule.type)
         try:
             validate(event)

@@ -160,7 +160,9 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     could_share: Sequence[str] = ()
     """The consumers that commit each event by default, although their handlers could share a transaction."""
     recurring: Mapping[str, str] = {}
-    """The cron expression and time zone of each recurring event that the process declares."""
+    """The cron expression and time zone of each recurring event that a process of release 1.11 declares."""
+    recurring_digest: str = ""
+    """The name of the process's stored list of recurring events (see ``outbox/recurring/sql/lists.py``)."""
 
     @classmethod
     def read(cls, stored: Mapping[str, Any]) -> Heartbeat:

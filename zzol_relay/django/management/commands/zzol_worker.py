@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from typing import Any
 
 from zzol_relay.app import Relay
-from zzol_relay.app.internals import process_of
 from zzol_relay.django.management.running import RunningCommand
 from zzol_relay.django.relays import new_relay
 
@@ -15,8 +14,4 @@ class Command(RunningCommand):
     help = "Publish pending events, repair data loss and clean up until SIGTERM or SIGINT. You can run several workers."
 
     def make_relays(self, aliases: Sequence[str], options: dict[str, Any]) -> list[Relay]:
-        relays = [new_relay(alias, worker=True) for alias in aliases]
-        for relay in relays:
-            # A worker's database user isn't allowed to schedule events.
-            process_of(relay).declared_schedules.are_enabled = False
-        return relays
+        return [new_relay(alias, worker=True) for alias in aliases]

@@ -10,8 +10,9 @@ from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
-from sqlalchemy import Insert, Table, func, insert, literal, select, update
+from sqlalchemy import Connection, Insert, Table, func, insert, literal, select, update
 
+from zzol_relay.base.database.audit import write_audit
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.one_trip import change_in_one_trip
 from zzol_relay.base.database.dialect import utc_now
@@ -22,6 +23,13 @@ from zzol_relay.outbox.recurring.schedule import ROW_PREFIX, Schedule
 from zzol_relay.outbox.scheduled.sql.store import scheduled_values
 
 
+class Missed(msgspec.Struct, frozen=True):
+    """An occurrence that was too old to be recorded when a process noticed it."""
+
+    planned: datetime
+    noticed: datetime
+
+
 class Definition(msgspec.Struct, frozen=True):
     """The JSON in a row's ``progress`` column. Only occurrences after ``since`` count for this definition."""
 
@@ -30,6 +38,7 @@ class Definition(msgspec.Struct, frozen=True):
     cron: str
     timezone: str
     since: datetime
+    missed: Missed | None = None
 
     def times(self) -> Cron | None:
         """Return None if this process can't interpret the definition, for example because it lacks the time zone."""
@@ -40,7 +49,10 @@ class Definition(msgspec.Struct, frozen=True):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class StoredSchedule:
-    """A schedule's row. ``last`` is the planned time of its last occurrence. The defaults stand for a missing row."""
+    """A schedule's row. The defaults stand for a missing row, and a retired schedule has no definition.
+
+    ``last`` is the planned time of the last occurrence that was recorded or missed.
+    """
 
     version: bytes | None = None
     last: datetime | None = None
@@ -68,12 +80,22 @@ class RecurringStore:
         rows = self._db.read("recurring", query)
         return rows[0].now.replace(tzinfo=UTC), {row.name: _stored(row) for row in rows if row.name is not None}
 
-    def advance(self, schedule: Schedule, since: datetime, stored: StoredSchedule, event: OutgoingEvent | None) -> bool:
+    def advance(
+        self,
+        schedule: Schedule,
+        since: datetime,
+        stored: StoredSchedule,
+        event: OutgoingEvent | None,
+        missed: Missed | None,
+    ) -> bool:
         """Store the definition and schedule the event, if any. Return False if the row has changed in the meantime."""
         t = self._t
         cron = schedule.cron
-        definition = Definition(schedule.channel, schedule.type, cron.expression, cron.timezone, since)
+        last_missed = missed or (stored.definition.missed if stored.definition else None)
+        definition = Definition(schedule.channel, schedule.type, cron.expression, cron.timezone, since, last_missed)
         values: dict[str, Any] = {"holder": secrets.token_bytes(16), "progress": msgspec.json.encode(definition)}
+        if missed is not None:
+            values["last_run_at"] = missed.planned.replace(tzinfo=None)
         statements: list[Any] = []
         if event is not None:
             columns = scheduled_values(event)
@@ -85,6 +107,24 @@ class RecurringStore:
         else:
             change = update(t).where(t.c.name == schedule.row_name, t.c.holder == stored.version).values(values)
         return change_in_one_trip(self._db, "recurring", change, *statements)[0] == 1
+
+    def retire(self, name: str, stored: StoredSchedule, actor: str) -> bool:
+        """Delete a row's definition, and audit that. Return False if the row has changed in the meantime.
+
+        The time of the last occurrence stays, so that it can't be repeated if the schedule is declared again.
+        """
+        c = self._t.c
+        is_unchanged = (c.name == name, c.holder == stored.version, c.progress.is_not(None))
+        detail = msgspec.to_builtins(stored.definition)
+
+        def work(connection: Connection) -> bool:
+            if not connection.execute(update(self._t).where(*is_unchanged).values(progress=None)).rowcount:
+                return False
+            what = {key: detail[key] for key in ("channel", "type", "cron", "timezone")}
+            write_audit(connection, self._db.tables, actor=actor, action="retire", affected=1, detail=what)
+            return True
+
+        return self._db.run("recurring", work)
 
     def _schedule_if_changed(self, columns: dict[str, Any]) -> Insert:
         """Return a statement that inserts a due event if the preceding statement changed a row."""
