@@ -27,7 +27,8 @@ from tests.support.outbox import KEY, STREAMS, add_consumer_dead_letter, column,
 from tests.support.telemetry_recorder import TelemetryRecorder
 from tests.support.undone import add_undone
 from tests.support.waiting import until, wait_until
-from zzol_relay import DeadLetterFilter, Event, Relay, migrate
+from zzol_relay import DeadLetterFilter, Event, Relay, Stream, migrate
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.database.connections.one_trip import in_one_trip
 from zzol_relay.base.database.migrate import head_revision
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
@@ -225,6 +226,10 @@ def test_the_documented_privileges_fit_a_worker(make_user, engine, database, pro
         relay.ping_redis()
         lose_data(engine, producer, redis_client, facts)
         repair_and_restore(engine, producer, redis_client, facts)
+    relay = make_relay(user.engine, [Stream("jobs")], redis_url=user.redis_url, start=False)
+    relay.recurring("jobs:tick", "tick", cron="* * * * * *")
+    with relay:
+        wait_until(lambda: column(engine, "SELECT id FROM zzol_outbox_event WHERE channel = 'jobs:tick'"))
         user.check()
 
 
@@ -315,6 +320,10 @@ def test_the_documented_privileges_fit_an_operator(make_user, engine, producer, 
     assert relay.republish.dismiss()
     assert relay.events.history(events[3].event_id).entry == "present"
     assert len(relay.events.of_channel("room:A")) == len(relay.events.of_correlation("c")) == 4
+    removed = make_relay(engine, start=False)
+    removed.recurring("room:A", "reset", cron="@yearly")
+    process_of(removed).recurring.run_once()
+    assert run_cli("recurring", "retire", "room:A", "reset", **env).code == 0
     with served(relay.dashboard(password=PASSWORD)) as port:
         visitor = Visitor(port)
         visitor.log_in()
