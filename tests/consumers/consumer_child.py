@@ -1,7 +1,7 @@
 """A member of a consumer group, to be killed. Usage: consumer_child.py POINT, with DATABASE_URL and REDIS_URL.
 
 POINT: ``run``; ``handler``: stops inside the handler; ``before_inbox``: stops between the handlers and the inbox's
-rows; ``before_ack``: stops between commit and acknowledgement.
+rows; ``before_ack``: stops between commit and acknowledgement; ``on_give_up``: fails, and stops in that callback.
 """
 
 import os
@@ -33,9 +33,17 @@ def main(point: str) -> None:
     engine = create_engine(os.environ["DATABASE_URL"], pool_size=8)
     relay = Relay(engine, [ORDERS], settings=settings, worker=False)
 
-    @relay.consumer("billing", stream="orders")
+    def give_up(session: Session, event: InboundEvent, error: str) -> None:
+        write(session, event)
+        reach(point)
+
+    giving_up: dict[str, Any] = {"on_give_up": give_up, "compensates": True, "max_attempts": 1}
+
+    @relay.consumer("billing", stream="orders", **(giving_up if point == "on_give_up" else {}))
     def handle(session: Session, event: InboundEvent) -> None:
         write(session, event)
+        if point == "on_give_up":
+            raise ValueError(f"failure in attempt {event.deliveries}")
         if point == "handler":
             reach(point)
 

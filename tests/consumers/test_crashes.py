@@ -155,3 +155,19 @@ def test_the_network_fails_under_a_consumer(fault, start_consumer, effects, redi
     wait_until(lambda: group_is_done(redis_client), timeout=20)
     assert effects.of("A") == list(range(1, 81))
     relay.stop()
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+def test_a_callback_that_never_finishes_leaves_a_dead_letter(member, start_consumer, effects, redis_client):
+    add_numbers(redis_client, "A", [7])
+    for _ in range(3):
+        victim = member("on_give_up")
+        victim.wait_for_line("POINT on_give_up")
+        victim.kill()
+    calls = []
+    relay = start_consumer(declare={"on_give_up": lambda *arguments: calls.append(arguments), "compensates": True})
+    wait_until(lambda: group_is_done(redis_client))
+    (letter,) = relay.consumer_dead_letters.list()
+    assert "failure in attempt 1; then on_give_up failed: RelayError: begun 3 times" in letter.last_error
+    assert (calls, effects.all()) == ([], [])

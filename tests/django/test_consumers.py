@@ -373,21 +373,24 @@ def test_a_consumer_continues_when_its_privileges_return(project, configure, eng
     wait_until(lambda: names(engine) == ALL)
 
 
-def test_a_consumer_has_its_own_delays_and_copies_its_dead_letters(project, redis_client, engine):
-    project(**OUTBOX | {"streams": {"orders": {"groups": True}, "unpaid": {"groups": True}}})
-    with pytest.raises(UnknownStreamError):
-        consumer("billing", stream="orders", dead_letter_stream="unpayed")(lambda event: None)
+def test_a_consumer_has_its_own_delays_and_compensates(project, redis_client, engine):
+    project(**OUTBOX)
+    with pytest.raises(ConfigurationError, match="on_give_up must take the event and the error"):
+        consumer("billing", stream="orders", on_give_up=lambda event: None, compensates=True)(lambda event: None)
+
+    def refund(event, error):
+        Order.objects.create(name=f"refund {event.data}")
 
     def handler(event):
         Order.objects.create(name="rolled back")
         fail()
 
     add_numbers(redis_client, "A", [1])
-    relay = start(handler, max_attempts=2, retry_delay="1h", retry_delay_max="2h", dead_letter_stream="unpaid")
+    relay = start(handler, max_attempts=2, retry_delay="1h", retry_delay_max="2h", on_give_up=refund, compensates=True)
     relay.facts.wait_for(ConsumerFailed)
     waits = "SELECT TIMESTAMPDIFF(MINUTE, last_at, next_at) FROM zzol_relay_failure"
     assert column(engine, waits)[0] >= 30
     relay.retries.retry(DeadLetterFilter())
     wait_until(lambda: group_is_done(redis_client))
-    assert column(engine, "SELECT channel FROM zzol_outbox_scheduled") == ["unpaid:A"]
-    assert names(engine) == []
+    assert column(engine, "SELECT status FROM zzol_inbox_dead_letter") == ["COMPENSATED"]
+    assert names(engine) == ["refund 1"]

@@ -107,9 +107,7 @@ def test_a_replay_after_the_refund_pays_nothing(page, run_program, bank, engine,
     manual.programs["payouts.py"] = manual.programs["payouts.py"].replace(":8030", f":{bank.server_port}")
     env = {"ZZOL_DATABASE_URL": engine.url.render_as_string(hide_password=False), "ZZOL_REDIS_URL": redis_server.url}
     assert run_cli("migrate", **env).code == 0
-    execute(engine, "CREATE TABLE sale (id INT PRIMARY KEY, status VARCHAR(16))")
     execute(engine, "CREATE TABLE refund (sale INT, amount INT)")
-    execute(engine, "INSERT INTO sale VALUES (41, 'open'), (42, 'open')")
     application = make_relay(engine, [Stream(name="payouts", groups=True)], worker=False)
     with Session(engine) as session, session.begin():
         application.record(session, "payouts:41", "sold", {"price": 50})
@@ -118,13 +116,11 @@ def test_a_replay_after_the_refund_pays_nothing(page, run_program, bank, engine,
     run_program(manual, WORKER, "worker", "payouts:relay", ZZOL_MAX_ATTEMPTS="2", **env)
     wait_until(application.retries.list)
     application.retries.retry(DeadLetterFilter())
-    wait_until(lambda: column(engine, "SELECT status FROM sale ORDER BY id") == ["paid", "refunded"])
+    outcomes = "SELECT outcome FROM zzol_inbox_event ORDER BY outcome"
+    wait_until(lambda: column(engine, outcomes) == ["applied", "compensated"])
 
-    bank.closed.clear()
-    assert application.consumer_dead_letters.replay(DeadLetterFilter()) == 1
-    wait_until(lambda: column(engine, "SELECT outcome FROM zzol_inbox_event") == 3 * ["applied"])
+    assert application.consumer_dead_letters.replay(DeadLetterFilter()) == 0
     assert bank.paid == ["/payouts/41"]
-    assert column(engine, "SELECT status FROM sale ORDER BY id") == ["paid", "refunded"]
     assert column(engine, "SELECT amount FROM refund") == [100]
 
 

@@ -29,7 +29,7 @@ def db():
 
 @pytest.fixture
 def relay(db):
-    return FlaskRelay(db, [ORDERS, Stream(name="room"), Stream(name="unpaid", groups=True)])
+    return FlaskRelay(db, [ORDERS, Stream(name="room")])
 
 
 @pytest.fixture
@@ -87,8 +87,13 @@ def test_db_session_is_the_transaction_of_the_handler(db, relay, create_app, eng
     assert committed == forwarded == [1, 3]
 
 
-def test_a_consumer_copies_its_dead_letters(relay, create_app, engine, redis_client):
-    @relay.consumer("billing", stream="orders", max_attempts=2, retry_delay="10ms", dead_letter_stream="unpaid")
+def test_on_give_up_runs_in_the_application_context(db, relay, create_app, redis_client):
+    calls = []
+
+    def refund(session, event, error):
+        calls.append((db.session() is session, bool(current_app), error))
+
+    @relay.consumer("billing", stream="orders", max_attempts=1, on_give_up=refund, compensates=True)
     def handle(session, event):
         raise ValueError("the bank is closed")
 
@@ -96,7 +101,7 @@ def test_a_consumer_copies_its_dead_letters(relay, create_app, engine, redis_cli
     relay.start()
     add_numbers(redis_client, "A", [1])
     wait_until(lambda: group_is_done(redis_client))
-    assert column(engine, "SELECT channel FROM zzol_outbox_scheduled") == ["unpaid:A"]
+    assert calls == [(True, True, "ValueError: the bank is closed")]
 
 
 @pytest.mark.extended

@@ -13,7 +13,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.releases import PREVIOUS, check_out
 from tests.support.waiting import wait_until
-from zzol_relay import Stream, migrate
+from zzol_relay import migrate
 from zzol_relay.app.internals import process_of
 from zzol_relay.operations.sql.history import HistoryStore
 from zzol_relay.operations.statistics.history import Period, read_history
@@ -81,14 +81,12 @@ def test_an_hour_of_history_is_read(samples, database, monkeypatch):
     assert history.causes["pay", "KeyError: shop/pay.py in pay"].failed == 4
 
 
-def test_a_copy_keeps_its_id_and_deleted_entries_are_reported(samples, engine, make_relay, redis_client):
-    relay = make_relay(engine, [ORDERS, Stream(name="unpaid", groups=True)], start=False, worker=False)
-    relay.consumer("billing", stream="orders", max_attempts=1, dead_letter_stream="unpaid")(lambda *_: 1 / 0)
-    add_entry(redis_client, "A", 1, id=str(uuid.UUID(int=1)))
+def test_deleted_entries_are_reported(samples, engine, make_relay, redis_client):
+    relay = make_relay(engine, [ORDERS], start=False, worker=False)
+    relay.consumer("billing", stream="orders")(lambda *_: None)
+    add_entry(redis_client, "A", 1)
     relay.start()
-    expected = uuid.UUID("6280a6a6-5165-534b-b4a1-3f64f6803e58")
-    wait_until(lambda: column(engine, "SELECT event_id FROM zzol_outbox_scheduled") == [expected.bytes])
-    assert "deleted:billing" in [finding.name for finding in relay.diagnose()]
+    wait_until(lambda: "deleted:billing" in [finding.name for finding in relay.diagnose()])
 
 
 def test_the_previous_release_keeps_them(samples, engine, database_url, redis_server, run_child, tmp_path):

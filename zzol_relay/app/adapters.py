@@ -25,19 +25,13 @@ DEFAULT_KEY = "all"
 
 
 class AdapterStreams:
-    """Prevents an adapter from sharing its stream with a hub or another adapter, whichever is created first.
-
-    It also keeps hubs and adapters away from a ``dead_letter_stream``, whose events aren't meant for clients.
-    """
+    """Prevents an adapter from sharing its stream with a hub or another adapter, whichever is created first."""
 
     def __init__(self) -> None:
         self._owners: dict[str, object] = {}
         self._hub_streams: set[str] = set()
-        self._dead_letter_streams: set[str] = set()
 
     def add_adapter(self, stream: str, owner: object) -> None:
-        if stream in self._dead_letter_streams:
-            raise _serves_dead_letters(stream)
         if stream in self._hub_streams:
             raise _shared_with_hub(stream)
         if self._owners.setdefault(stream, owner) != owner:
@@ -50,14 +44,7 @@ class AdapterStreams:
         for stream in streams:
             if stream in self._owners:
                 raise _shared_with_hub(stream)
-            if stream in self._dead_letter_streams:
-                raise _serves_dead_letters(stream)
         self._hub_streams.update(streams)
-
-    def add_dead_letter_stream(self, stream: str) -> None:
-        if stream in self._hub_streams or stream in self._owners:
-            raise _serves_dead_letters(stream)
-        self._dead_letter_streams.add(stream)
 
 
 def forward_each(
@@ -91,13 +78,6 @@ def log_loss(loss: Loss) -> None:
         "this process's sockets may have missed events; recorded events that Redis has lost are sent again,"
         " but trimmed and direct ones are not",
         extra={"key": loss.stream_key, "loss": type(loss).__name__},
-    )
-
-
-def _serves_dead_letters(stream: str) -> ConfigurationError:
-    return ConfigurationError(
-        f"the stream {stream!r} cannot be both a consumer's dead_letter_stream and served to clients: they would"
-        " receive copies of events that they may not see. Give the copies a stream of their own"
     )
 
 

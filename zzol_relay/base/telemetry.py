@@ -384,6 +384,7 @@ class ConsumerHandled(TelemetryEvent):
         gaps: Entries that followed a gap in their channel's sequence numbers.
         lost: Entries that were trimmed before they could be handled.
         declined: Entries that were replayed too late, and skipped because of ``on_replay="decline"``.
+        compensated: Entries that used up their attempts, and that ``on_give_up`` has compensated.
     """
 
     consumer: str
@@ -395,6 +396,7 @@ class ConsumerHandled(TelemetryEvent):
     gaps: int = 0
     lost: int = 0
     declined: int = 0
+    compensated: int = 0
 
 
 class ConsumerFailed(TelemetryEvent):

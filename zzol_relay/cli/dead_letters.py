@@ -85,6 +85,7 @@ Consumers = Annotated[bool, typer.Option("--consumers", help="Select consumer, n
 class _Resolution(enum.StrEnum):
     REPLAYED = "replayed"
     DISCARDED = "discarded"
+    COMPENSATED = "compensated"
     ALL = "all"
 
 
@@ -92,14 +93,16 @@ _STATUSES = {
     None: ("DEAD_LETTER",),
     _Resolution.REPLAYED: ("PENDING", "DONE"),
     _Resolution.DISCARDED: ("DISCARDED",),
-    _Resolution.ALL: ("DEAD_LETTER", "PENDING", "DONE", "DISCARDED"),
+    _Resolution.COMPENSATED: ("COMPENSATED",),
+    _Resolution.ALL: ("DEAD_LETTER", "PENDING", "DONE", "DISCARDED", "COMPENSATED"),
 }
 
 WithStatus = Annotated[
     _Resolution | None,
     typer.Option(
         metavar="STATUS",
-        help="Select consumer dead letters by status: 'replayed', 'discarded' or 'all'. Default: only the open ones.",
+        help="Select consumer dead letters by status: 'replayed', 'discarded', 'compensated' or 'all'."
+        " Default: only the open ones.",
     ),
 ]
 Since = Annotated[

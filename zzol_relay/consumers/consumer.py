@@ -41,6 +41,9 @@ if TYPE_CHECKING:
 Handler = Callable[[Any, InboundEvent], Any]
 """``handler(session, event)``, plain or ``async def``. It must not commit or roll back the session."""
 
+GiveUpCallback = Callable[[Any, InboundEvent, str], Any]
+"""``on_give_up(session, event, error)``. The same rules apply as for the handler."""
+
 UnknownPolicy = Literal["ack", "leave"]
 """What to do with an event whose type the consumer doesn't handle. A newer version of a handled type always waits.
 
@@ -84,7 +87,8 @@ class Consumer:
     max_attempts: int | None = None
     retry_delay: Duration | None = None
     retry_delay_max: Duration | None = None
-    dead_letter_stream: Stream | None = None
+    on_give_up: GiveUpCallback | None = None
+    compensates: bool | None = None
     own_transaction: bool | None = None
     """None if the application left the choice to the relay. See ``shares``."""
     linger: float = 0.0
@@ -134,14 +138,34 @@ class Consumer:
                 f"consumer {self.name!r}: its session_class overrides run_sync, which does not wrap the consumer's"
                 " transaction; move that code into __aenter__ and __aexit__"
             )
-        for stream in (self.stream, self.dead_letter_stream):
-            if stream is not None and not stream.groups:
-                raise ConfigurationError(
-                    f"consumer {self.name!r}: declare Stream(name={stream.name!r}, groups=True) in every process;"
-                    " otherwise entries can be trimmed before the consumer has read them"
-                )
+        if not self.stream.groups:
+            raise ConfigurationError(
+                f"consumer {self.name!r}: declare Stream(name={self.stream.name!r}, groups=True) in every process;"
+                " otherwise entries can be trimmed before the consumer has read them"
+            )
+        self._check_give_up()
         self._check_choices()
         self._check_types()
+
+    def _check_give_up(self) -> None:
+        where = f"consumer {self.name!r}"
+        if self.on_give_up is None:
+            if self.compensates is not None:
+                raise ConfigurationError(f"{where}: compensates describes on_give_up; add that callback, or remove it")
+            return
+        if not isinstance(self.compensates, bool):
+            raise ConfigurationError(
+                f"{where}: on_give_up needs compensates; pass True if the callback settles the event, as a refund does,"
+                " so that it can never be replayed, or False if it only reports the failure"
+            )
+        try:
+            inspect.signature(self.on_give_up).bind(None, None, None)
+        except TypeError:
+            raise ConfigurationError(
+                f"{where}: on_give_up must be a function like 'def refund(session, event, error)'"
+            ) from None
+        if is_async_callable(self.on_give_up) != self.is_async:
+            raise ConfigurationError(f"{where}: on_give_up must be {self.kind_of_handler}, like the handler")
 
     def _check_choices(self) -> None:
         for option, choices in _CHOICES.items():
@@ -258,24 +282,6 @@ def _is_session_class(chosen: object, base: type) -> bool:
         return False
     # Flask-SQLAlchemy's constructor takes ``db`` instead of an engine. A subclass that overrides it may work.
     return getattr(inspect.getattr_static(chosen, "__init__"), "__module__", None) != "flask_sqlalchemy.session"
-
-
-def refuse_cycle(consumer: Consumer, others: Collection[Consumer]) -> None:
-    """Raise ``ConfigurationError`` if copies of the consumer's dead letters could return to its own stream."""
-    if consumer.dead_letter_stream is None:
-        return
-    paths = [[consumer.stream.name, consumer.dead_letter_stream.name]]
-    while paths:
-        path = paths.pop()
-        if path[-1] == consumer.stream.name:
-            raise ConfigurationError(
-                f"consumer {consumer.name!r}: dead_letter_stream forms a cycle ({' -> '.join(path)}), so a failing"
-                " event would be copied forever; choose another stream"
-            )
-        # This ends, because the other consumers have passed the same check.
-        for other in others:
-            if other.stream.name == path[-1] and other.dead_letter_stream is not None:
-                paths.append([*path, other.dead_letter_stream.name])
 
 
 def timeout_needs_async(name: str) -> ConfigurationError:

@@ -23,7 +23,7 @@ class ConsumerDeadLetter:
         sequence: The event's sequence number, or None if it has none or the entry is not a valid event.
         fields: The entry's raw fields, as read from Redis.
         status: ``DEAD_LETTER`` initially, ``PENDING`` while a replay is waiting or running, ``DONE`` once the replay
-            has finished, or ``DISCARDED``.
+            has finished, ``DISCARDED``, or ``COMPENSATED`` if the consumer's ``on_give_up`` callback has resolved it.
         deliveries: How many times the entry was delivered before it became a dead letter.
         replays: How many times the dead letter has been replayed.
         last_error: The most recent error message.

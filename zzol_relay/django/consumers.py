@@ -44,7 +44,8 @@ def consumer(
     max_attempts: int | None = None,
     retry_delay: Duration | None = None,
     retry_delay_max: Duration | None = None,
-    dead_letter_stream: str | None = None,
+    on_give_up: Callable[[Any, str], Any] | None = None,
+    compensates: bool | None = None,
     own_transaction: bool | None = None,
     linger: Duration = 0.0,
     timeout: None = None,
@@ -59,7 +60,7 @@ def consumer(
 
     The handler's changes to the ``using`` database are committed atomically with the inbox record that marks the event
     as handled. ``using`` defaults to the database that the stream is configured for. See ``Relay.consumer`` for the
-    other arguments.
+    other arguments. Like the handler, ``on_give_up(event, error)`` takes no session.
 
     ``timeout`` isn't supported, because Python can't interrupt the handler's thread.
     """
@@ -68,19 +69,15 @@ def consumer(
         alias = alias_of(using, stream)
         streams = configs()[alias].streams
         source = _stream_with_groups(name, stream, streams)
-        target = None if dead_letter_stream is None else _stream_with_groups(name, dead_letter_stream, streams)
-        _check_handler(name, handler)
+        _check_function(name, "its handler", handler, "event")
+        if on_give_up is not None:
+            _check_function(name, "on_give_up", on_give_up, "event", "error")
         if name in declared:
             raise ConfigurationError(f"consumer {name!r} is declared twice")
-        handling = handling_of(
-            event_types,
-            handler,
-            name=name,
-            stream=stream,
-            types=known_types(types),
-            upcasts=upcast is not None,
-            position=0,
+        wrap = functools.partial(
+            handling_of, event_types, name=name, stream=stream, upcasts=upcast is not None, position=0
         )
+        handling = wrap(handler, types=known_types(types))
         declared[name] = alias, Consumer(
             name=name,
             stream=source,
@@ -97,7 +94,8 @@ def consumer(
             max_attempts=max_attempts,
             retry_delay=retry_delay,
             retry_delay_max=retry_delay_max,
-            dead_letter_stream=target,
+            on_give_up=on_give_up and _WithoutSession(on_give_up, wrap(on_give_up, types=handling.types).handler),
+            compensates=compensates,
             own_transaction=own_transaction,
             linger=to_seconds(f"consumer {name!r}: linger, in seconds", linger),
             timeout=timeout,
@@ -118,8 +116,8 @@ class _WithoutSession:
     func: Callable[..., Any]
     call: Callable[..., Any]
 
-    def __call__(self, session: object, event: InboundEvent) -> Any:
-        return self.call(event)
+    def __call__(self, session: object, *arguments: object) -> Any:
+        return self.call(*arguments)
 
 
 def _stream_with_groups(name: str, stream: str, streams: Mapping[str, Stream]) -> Stream:
@@ -133,15 +131,18 @@ def _stream_with_groups(name: str, stream: str, streams: Mapping[str, Stream]) -
     return streams[stream]
 
 
-def _check_handler(name: str, handler: Callable[..., Any]) -> None:
+def _check_function(name: str, role: str, handler: Callable[..., Any], *parameters: str) -> None:
     try:
-        inspect.signature(handler).bind(None)
+        inspect.signature(handler).bind(*parameters)
     except TypeError:
-        raise ConfigurationError(f"consumer {name!r}: its handler must take the event: 'def handle(event)'") from None
+        raise ConfigurationError(
+            f"consumer {name!r}: {role} must take the {' and the '.join(parameters)}:"
+            f" 'def handle({', '.join(parameters)})'"
+        ) from None
     inner = without_partials(handler)
     # Also check the unwrapped handler, because a decorator such as transaction.atomic makes it look synchronous.
     if any(map(iscoroutinefunction, (handler, inspect.unwrap(handler), type(inner).__call__))):
         raise ConfigurationError(f"consumer {name!r}: write a plain def, because Django has no async transactions")
     functions = (inspect.unwrap(handler), type(handler).__call__)
     if any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in functions):
-        raise ConfigurationError(f"consumer {name!r}: its handler must not yield, or its code would never run")
+        raise ConfigurationError(f"consumer {name!r}: {role} must not yield, or its code would never run")

@@ -12,7 +12,7 @@ from zzol_relay.metrics.families import METRICS
 Labels = tuple[str, ...]
 
 _PATHS = ("after_commit", "poller")
-_OUTCOMES = ("applied", "duplicates", "stale", "rejected", "unknown", "lost", "declined")
+_OUTCOMES = ("applied", "duplicates", "stale", "rejected", "unknown", "lost", "declined", "compensated")
 _CLIENT_GAUGES = ("zzol_hub_connections", "zzol_hub_subscriptions")
 _ONE, _NOW = "", "now"
 

@@ -35,7 +35,7 @@ MUST_AGREE: Mapping[Scope, tuple[str, ...]] = {
     Scope.SAME_STREAM: ("durable", "keep"),
     Scope.SAME_CONSUMER: (
         "stream", "types", "unknown", "on_gap", "on_dead_letter", "on_replay", "max_attempts", "retry_delay",
-        "retry_delay_max", "dead_letter_stream",
+        "retry_delay_max", "on_give_up",
     ),
     Scope.STORED: (*SETTINGS, "per_user"),
 }  # fmt: skip
@@ -76,8 +76,8 @@ def _option(consumer: Consumer, name: str, settings: Settings) -> Any:
     if name == "types":
         # With unknown="leave", the types may differ: this process leaves unknown types for another one to handle.
         return None if consumer.unknown == "leave" else ", ".join(sorted(consumer.types or [ALL_TYPES]))
-    if name == "dead_letter_stream":
-        return "(none)" if consumer.dead_letter_stream is None else consumer.dead_letter_stream.name
+    if name == "on_give_up":
+        return "(none)" if consumer.on_give_up is None else f"compensates={consumer.compensates}"
     if name in ("retry_delay", "retry_delay_max"):
         return getattr(settings, name)
     return getattr(consumer, name, None) or getattr(settings, name)

@@ -38,6 +38,7 @@ _OUTCOMES: dict[str, tuple[str, Tone]] = {
     "applied": ("handled it", "good"),
     "rejected": ("rejected it", "bad"),
     "dead": ("gave up, and made it a dead letter", "bad"),
+    "compensated": ("gave up, and compensated it", ""),
     "discarded": ("will skip it because it was discarded", ""),
     "stale": ("ignored it, because it had handled a later event", ""),
     "declined": ("declined the replay", ""),

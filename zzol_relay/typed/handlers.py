@@ -55,7 +55,9 @@ def handling_of(
     annotation = _annotation(handler, position, where)
     try:
         requested = _requested_type(_events_in(annotation, handler, where), where)
-        return _handling(event_types, handler, requested, where=where, stream=stream, types=types, upcasts=upcasts)
+        return _handling(
+            event_types, handler, requested, where=where, stream=stream, types=types, upcasts=upcasts, position=position
+        )
     except ConfigurationError as error:
         if all(map(_is_typed_event, members_of(annotation))):
             raise
@@ -77,6 +79,7 @@ def _handling(
     stream: str,
     types: frozenset[str] | None,
     upcasts: bool,
+    position: int,
 ) -> Handling:
     if requested is None:
         return Handling(handler, types)
@@ -103,7 +106,7 @@ def _handling(
             f"{where} asks for {requested.name}, but {mismatches[0]!r} is declared as {declared[mismatches[0]].name}"
         )
     wrapper = _AsyncWithModel if is_async_callable(handler) else _WithModel
-    return Handling(wrapper(handler, readers, requested, upcasts), types)
+    return Handling(wrapper(handler, readers, requested, upcasts, position), types)
 
 
 class _WithModel:
@@ -112,7 +115,10 @@ class _WithModel:
     Consumers use ``func`` and ``__wrapped__`` to find the original handler's package and signature.
     """
 
-    def __init__(self, handler: Handler, by_type: Mapping[str, DataType], requested: DataType, upcasts: bool) -> None:
+    def __init__(
+        self, handler: Handler, by_type: Mapping[str, DataType], requested: DataType, upcasts: bool, position: int
+    ) -> None:
+        self._position = position
         self.__wrapped__ = handler
         self.func = getattr(handler, "func", handler)
         self._by_type = by_type
@@ -120,12 +126,12 @@ class _WithModel:
         self._upcasts = upcasts
 
     def __call__(self, *arguments: Any) -> Any:
-        *others, event = arguments
+        before, (event, *after) = arguments[: self._position], arguments[self._position :]
         # An upcast changes ``data`` but not ``raw_data``, so the data has to be encoded again.
         text = encode_data(event.data, sys.maxsize) if self._upcasts else event.raw_data
         # Choose the model by event type, because two models may have identical fields.
         model = self._by_type.get(event.type, self._requested).read(text)
-        return self.__wrapped__(*others, dataclasses.replace(event, data=model))
+        return self.__wrapped__(*before, dataclasses.replace(event, data=model), *after)
 
 
 class _AsyncWithModel(_WithModel):

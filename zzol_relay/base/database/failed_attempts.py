@@ -26,6 +26,8 @@ from zzol_relay.base.reporting.error_report import MAX_ERROR, ErrorReport
 
 RETRYING = "RETRYING"
 ENDED = "ENDED"
+FINAL_OUTCOMES = ("applied", "rejected", "discarded", "compensated")
+"""The inbox outcomes that even a replay can't change."""
 WAITS_FOR_RELEASE = 'with unknown="leave", it waits for a release'
 """Prefix of the wait reason when a consumer leaves an event for a newer release to handle."""
 WAITS_FOR_VERSION = 'with schema_version="newer", it waits for a release'
@@ -125,8 +127,8 @@ def outcome_columns(tables: Tables) -> tuple[Any, Any]:
     outbox = tables.outbox.c
     inbox = tables.inbox.c
     status = select(outbox.status).where(outbox.event_id == f.c.event_id)
-    # These three outcomes are final. Any other may predate a replay, so ignore it if it's older than the last failure.
-    counts = or_(inbox.outcome.in_(("applied", "rejected", "discarded")), inbox.processed_at >= f.c.last_at)
+    # An outcome that isn't final may predate a replay, so ignore it if it's older than the last failure.
+    counts = or_(inbox.outcome.in_(FINAL_OUTCOMES), inbox.processed_at >= f.c.last_at)
     outcome = select(inbox.outcome).where(inbox.consumer == f.c.consumer, inbox.event_id == f.c.event_id, counts)
     return status.correlate(f).scalar_subquery(), outcome.correlate(f).scalar_subquery()
 
@@ -202,6 +204,9 @@ class FailedAttempts:
     def __init__(self, database: Database) -> None:
         self._db = database
         self._t = database.tables.failure
+        c = self._t.c
+        of_event = (c.consumer == bindparam("consumer"), c.event_id == bindparam("event_id"))
+        self._giving_up = select(c.id).where(*of_event, c.give_up_error.is_not(None))
 
     def record(self, consumer: str, attempt: FailedAttempt) -> bool:
         """Record a consumer's failed attempt. If an operator has discarded the event, skip it and return False."""
@@ -253,6 +258,27 @@ class FailedAttempts:
         chosen = select(c.last_error).where(c.consumer == consumer, c.event_id == event_id.bytes)
         rows = self._db.read("failures", chosen.where(c.attempts >= min_attempts, ~only_waited))
         return str(rows[0].last_error) if rows else None
+
+    def begin_giving_up(self, consumer: str, attempt: FailedAttempt) -> str:
+        """Store the decision to give up on an event. Return the error of the first such decision."""
+        c = self._t.c
+        of_event = (c.consumer == consumer, c.event_id == attempt.event_id)
+
+        def work(connection: Connection) -> str:
+            stored = connection.execute(select(c.give_up_error).where(*of_event).with_for_update()).first()
+            if stored is None:
+                record_attempts(connection, self._db.tables, consumer, [attempt])
+            elif stored.give_up_error is not None:
+                return str(stored.give_up_error)
+            error = attempt.error.text[:MAX_ERROR]
+            connection.execute(update(self._t).where(*of_event).values(give_up_error=error))
+            return error
+
+        return self._db.run("failures", work)
+
+    def is_giving_up(self, connection: Connection, consumer: str, event_id: uuid.UUID) -> bool:
+        found = bytes_safe(connection).execute(self._giving_up, {"consumer": consumer, "event_id": event_id.bytes})
+        return found.first() is not None
 
     def end(self, connection: Connection, consumer: str, event_id: uuid.UUID) -> None:
         """Mark an event's retries as ended. This is needed when they end without writing a new inbox outcome."""

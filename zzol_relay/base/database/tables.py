@@ -258,7 +258,7 @@ class Tables:
             Column("event_id", uuid_bytes(), nullable=False),
             Column("channel", unicode_name(MAX_CHANNEL), nullable=False),
             Column("sequence", BigInteger),
-            # applied, rejected, discarded, stale, declined or dead. Only the last three let a replay run the handler.
+            # applied, rejected, discarded, compensated, stale, declined or dead. Only the last three allow a replay.
             Column("outcome", ascii_name(16), nullable=False),
             Column("reason", unicode_name(MAX_ERROR)),
             Column("processed_at", utc_datetime(), nullable=False),
@@ -272,6 +272,10 @@ class Tables:
             Column("channel", unicode_name(MAX_CHANNEL), nullable=False),
             Column("last_sequence", BigInteger, nullable=False),
             Column("updated_at", utc_datetime(), nullable=False),
+            # The highest sequence number that a handler has applied, and last_sequence at the time when that was
+            # stored. Release 1.11 changes only last_sequence, and everything that it has passed counts as applied.
+            Column("last_applied", BigInteger),
+            Column("applied_as_of", BigInteger),
             PrimaryKeyConstraint("consumer", "channel"),
             self._index("inbox_checkpoint", "updated", "updated_at"),
         )
@@ -289,16 +293,19 @@ class Tables:
             Column("sequence", BigInteger),
             # The entry's fields, as MessagePack.
             Column("fields", blob(), nullable=False),
-            # DEAD_LETTER, PENDING (waits for a replay), DONE or DISCARDED.
+            # DEAD_LETTER, PENDING (waits for a replay), DONE, DISCARDED or COMPENSATED.
             Column("status", ascii_name(16), nullable=False),
             Column("deliveries", Integer, nullable=False),
             Column("replays", SmallInteger, nullable=False),
             Column("last_error", unicode_name(MAX_ERROR)),
             Column("created_at", utc_datetime(), nullable=False),
             Column("updated_at", utc_datetime(), nullable=False),
+            # The number of the replay that an operator has allowed to run after later events of its channel.
+            Column("out_of_order_replay", SmallInteger),
             self._unique("inbox_dead_letter", "entry", "consumer", "stream_key", "entry_id"),
             self._index("inbox_dead_letter", "status", "status", "consumer", "id"),
             self._index("inbox_dead_letter", "channel", "consumer", "channel", "status"),
+            self._index("inbox_dead_letter", "event", "event_id"),
         )
         # Failed attempts, with one row per event and consumer ('' for the outbox). The attempt counts that trigger
         # dead-lettering are kept in the outbox and in Redis, not here.
@@ -322,9 +329,12 @@ class Tables:
             Column("first_at", utc_datetime(), nullable=False),
             Column("last_at", utc_datetime(), nullable=False),
             Column("next_at", utc_datetime(), nullable=False),
+            # The error for on_give_up, stored before the first call. From then on, the handler doesn't run again.
+            Column("give_up_error", unicode_name(MAX_ERROR)),
             self._unique("relay_failure", "event", "event_id", "consumer"),
             self._index("relay_failure", "status", "status", "consumer", "id"),
             self._index("relay_failure", "last", "last_at"),
+            self._index("relay_failure", "next", "status", "next_at"),
         )
         # What operators have paused.
         self.pause = self._table(

@@ -221,9 +221,9 @@ class CleanupStore:
         return self._batches(OldRows(t, "status", dealt_with & is_old), self._delete_page)
 
     def delete_dead_letters(self) -> Iterator[int]:
-        """Delete consumer dead letters that were handled or discarded at least ``retention`` ago."""
+        """Delete consumer dead letters that were handled, discarded or compensated at least ``retention`` ago."""
         t = self._db.tables.inbox_dead_letter
-        dealt_with = t.c.status.in_(("DISCARDED", "DONE"))
+        dealt_with = t.c.status.in_(("DISCARDED", "DONE", "COMPENSATED"))
         is_old = t.c.updated_at <= from_now(-self._settings.retention)
         return self._batches(OldRows(t, "status", dealt_with & is_old), self._delete_page)
 

@@ -20,12 +20,14 @@ from typing import Any
 from zzol_relay.base.database.connections.errors import is_denied, is_missing_table, is_retryable
 from zzol_relay.base.errors import InvalidEventError, PausedError, RejectedError, RetryLater
 from zzol_relay.base.log import get_logger
+from zzol_relay.base.reporting.error_report import MAX_ERROR
 from zzol_relay.base.reporting.history_counts import UNFINISHED, cause_of
 from zzol_relay.base.reporting.tracebacks import redacting_exc_info
 from zzol_relay.base.retry_policy import backoff, is_last_attempt
 from zzol_relay.base.telemetry import ConsumerDeadLettered
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.failures.failure_recorder import FailureRecorder
+from zzol_relay.consumers.failures.give_up import GiveUp
 from zzol_relay.consumers.failures.replay_queue import ReplayQueue
 from zzol_relay.consumers.failures.transient_errors import is_unavailable
 from zzol_relay.consumers.handler_calls import OutOfOrderError, PartlyCommittedError
@@ -33,7 +35,7 @@ from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch,
 from zzol_relay.consumers.sql.dead_letter_queue import Replay
 from zzol_relay.consumers.sql.inbox import LaneHeldError
 from zzol_relay.consumers.timeouts import HandlerTimeoutError
-from zzol_relay.consumers.transactions.transaction import Transaction, entry_from_dead_letter
+from zzol_relay.consumers.transactions.transaction import GivingUpError, Transaction, entry_from_dead_letter
 
 _log = get_logger("zzol_relay.consumer")
 
@@ -57,6 +59,7 @@ class FailurePolicy:
         in_transaction: Callable[[_Work], Awaitable[LaneResult]],
         *,
         is_sqlite: bool,
+        callback: GiveUp | None = None,
     ) -> None:
         self._consumer = context.consumer
         self._settings = context.settings
@@ -66,6 +69,7 @@ class FailurePolicy:
         self._recorder = recorder
         self._in_transaction = in_transaction
         self._is_sqlite = is_sqlite
+        self._callback = callback
         self._random = random.Random()
         self._conflict_counts: dict[str, int] = {}
 
@@ -91,28 +95,10 @@ class FailurePolicy:
         - ``is_rolled_back``: the whole transaction failed, not just the handler.
         """
         (received,) = batch.entries
-        if isinstance(error, LaneHeldError):
-            return LaneResult(batch, FailureKind.HELD, alone=True)
-        if isinstance(error, PausedError):
-            # The handler published to a paused stream. Wait without using up an attempt or blocking other lanes.
-            await self._recorder.record(received, error, _BLOCKED_RETRY_SECONDS)
-            return LaneResult(batch, alone=True, retry_in=_BLOCKED_RETRY_SECONDS)
-        if isinstance(error, RetryLater):
-            return await self._wait(batch, error)
-        if is_unavailable(error, has_begun=has_begun):
-            max_delay = self._settings.reconnect_delay_max
-            if has_begun and await self._recorder.record_outage(received, error, max_delay):
-                # The database is reachable, so this entry may be the cause. Delay only its lane.
-                return LaneResult(batch, FailureKind.OUTAGE, repr(error), alone=True)
-            if not has_begun and (is_missing_table(error) or is_denied(error)):
-                # Record the error: unlike an outage, a missing table or privilege needs an operator to fix it.
-                await self._recorder.record(received, error, max_delay)
-            failure_kind = FailureKind.OUTAGE_FOR_ALL if is_rolled_back else FailureKind.OUTAGE
-            return LaneResult(batch, failure_kind, repr(error), alone=batch.alone)
-        if is_retryable(error) and self.allow_conflict_retry(batch.lane):
-            delay = self._random.uniform(0.002, 0.02) * min(self._conflict_counts[batch.lane], _MAX_CONFLICT_RETRIES)
-            return LaneResult(batch, alone=True, retry_in=delay)
-        self._conflict_counts.pop(batch.lane, None)
+        if isinstance(error, GivingUpError):
+            return await self.give_up(batch)
+        if postponed := await self._postpone(batch, error, has_begun=has_begun, is_rolled_back=is_rolled_back):
+            return postponed
         log_fields: dict[str, Any] = {
             "consumer": self._consumer.name,
             "entry_id": received.id,
@@ -141,10 +127,13 @@ class FailurePolicy:
             return LaneResult(batch, FailureKind.FAILED_EARLY, text, alone=True, retry_in=delay, refunded=[received])
         if is_non_retryable or is_last_attempt(received.deliveries, self._settings.max_attempts):
             await self._recorder.record(received, error, None)
-            result = await self._store_outcome(batch, lambda transaction: transaction.dead_letter(batch, text))
+            # ``on_give_up`` is for events that have used up their attempts. The others need an operator.
+            result = await (self._dead_letter if is_non_retryable else self._give_up)(batch, text)
             if result.failure_kind is FailureKind.DEAD:
                 self._failures.add(self._consumer.name, cause, dead=1)
                 _log.error("entry is a dead letter", extra={**log_fields, **event}, exc_info=logged)
+            elif result.counts["compensated"]:
+                _log.warning("gave up on an entry, and compensated it", extra={**log_fields, **event}, exc_info=logged)
             else:
                 _log.warning(
                     "handling an entry failed",
@@ -162,14 +151,46 @@ class FailurePolicy:
         delay = max(min_delay, backoff(received.deliveries, self._random.random(), base=base, cap=cap))
         if not await self._recorder.record(received, error, delay):
             # An operator has discarded the event. dead_letter() will see that in the inbox and just finish the entry.
-            return await self._store_outcome(batch, lambda transaction: transaction.dead_letter(batch, text))
+            return await self._dead_letter(batch, text)
         _log.warning(
             "handling an entry failed", extra={**log_fields, "again_in": round(delay, 3), **event}, exc_info=logged
         )
         return LaneResult(batch, FailureKind.FAILED, text, alone=True, retry_in=delay)
 
+    async def _postpone(
+        self, batch: LaneBatch, error: Exception, *, has_begun: bool, is_rolled_back: bool
+    ) -> LaneResult | None:
+        """Delay an entry whose error doesn't use up an attempt. Return None for any other error."""
+        (received,) = batch.entries
+        if isinstance(error, LaneHeldError):
+            return LaneResult(batch, FailureKind.HELD, alone=True)
+        if isinstance(error, PausedError):
+            # The handler published to a paused stream. Wait without using up an attempt or blocking other lanes.
+            await self._recorder.record(received, error, _BLOCKED_RETRY_SECONDS)
+            return LaneResult(batch, alone=True, retry_in=_BLOCKED_RETRY_SECONDS)
+        if isinstance(error, RetryLater):
+            return await self._wait(batch, error)
+        if is_unavailable(error, has_begun=has_begun):
+            max_delay = self._settings.reconnect_delay_max
+            if has_begun and await self._recorder.record_outage(received, error, max_delay):
+                # The database is reachable, so this entry may be the cause. Delay only its lane.
+                return LaneResult(batch, FailureKind.OUTAGE, repr(error), alone=True)
+            if not has_begun and (is_missing_table(error) or is_denied(error)):
+                # Record the error: unlike an outage, a missing table or privilege needs an operator to fix it.
+                await self._recorder.record(received, error, max_delay)
+            failure_kind = FailureKind.OUTAGE_FOR_ALL if is_rolled_back else FailureKind.OUTAGE
+            return LaneResult(batch, failure_kind, repr(error), alone=batch.alone)
+        if is_retryable(error) and self.allow_conflict_retry(batch.lane):
+            delay = self._random.uniform(0.002, 0.02) * min(self._conflict_counts[batch.lane], _MAX_CONFLICT_RETRIES)
+            return LaneResult(batch, alone=True, retry_in=delay)
+        self._conflict_counts.pop(batch.lane, None)
+        return None
+
     async def give_up(self, batch: LaneBatch) -> LaneResult:
-        """Dead-letter an entry that ran out of attempts through crashes or because ``max_attempts`` was lowered."""
+        """Give up on an entry without calling the handler.
+
+        Crashes have used up its attempts, ``max_attempts`` was lowered, or its ``on_give_up`` callback was interrupted.
+        """
         (received,) = batch.entries
         try:
             stored = await self._recorder.last_error(received, self._settings.max_attempts)
@@ -178,13 +199,14 @@ class FailurePolicy:
         crashed = f"delivered {received.deliveries - 1} times and never finished: does its handler end the process?"
         # The stored count includes attempts that were merely postponed, so a stored error doesn't rule out a crash.
         error = f"{stored} (then max_attempts was lowered, or a later attempt crashed)" if stored else crashed
-        result = await self._store_outcome(batch, lambda transaction: transaction.dead_letter(batch, error))
+        result = await self._give_up(batch, error)
+        log_fields = {"consumer": self._consumer.name, "entry_id": received.id, "stream_key": received.key}
+        event = self._recorder.event_fields(received)
         if result.failure_kind is FailureKind.DEAD:
             self._failures.add(self._consumer.name, UNFINISHED, dead=1)
-            log_fields = {"consumer": self._consumer.name, "entry_id": received.id, "stream_key": received.key}
-            _log.error(
-                "entry is a dead letter", extra={**log_fields, "error": error, **self._recorder.event_fields(received)}
-            )
+            _log.error("entry is a dead letter", extra={**log_fields, "error": result.reason, **event})
+        elif result.counts["compensated"]:
+            _log.warning("gave up on an entry, and compensated it", extra={**log_fields, **event})
         return result
 
     def count_applied_replay(self) -> None:
@@ -244,6 +266,33 @@ class FailurePolicy:
         _log.info("a handler asked to retry an event later", extra={**log_fields, "again_in": delay, "reason": reason})
         return LaneResult(batch, FailureKind.ASKED_TO_WAIT, reason, alone=True, retry_in=delay)
 
+    async def _give_up(self, batch: LaneBatch, text: str) -> LaneResult:
+        """Store a dead letter together with the effects of ``on_give_up``, or without them if the callback fails."""
+        (received,) = batch.entries
+        try:
+            stored = None if self._callback is None else await self._recorder.begin_giving_up(received, text)
+        except Exception as problem:
+            return await self._after_failed_store(batch, problem)
+        if self._callback is None or stored is None:
+            return await self._dead_letter(batch, text)
+        outcome = await self._callback.run(batch, stored)
+        if isinstance(outcome, LaneResult):
+            self.reset_conflicts(batch.lane)
+            return outcome
+        error, has_begun = outcome
+        if postponed := await self._postpone(batch, error, has_begun=has_begun, is_rolled_back=not has_begun):
+            return postponed
+        log_fields = {"consumer": self._consumer.name, **self._recorder.event_fields(received)}
+        _log.error(
+            "on_give_up failed", extra=log_fields, exc_info=redacting_exc_info(error, self._recorder.data(received))
+        )
+        second = f"; then on_give_up failed: {self._recorder.text(received, error)}"
+        room_for_first = max(MAX_ERROR // 2, MAX_ERROR - len(second))
+        return await self._dead_letter(batch, (stored[:room_for_first] + second)[:MAX_ERROR])
+
+    async def _dead_letter(self, batch: LaneBatch, text: str) -> LaneResult:
+        return await self._store_outcome(batch, lambda transaction: transaction.dead_letter(batch, text))
+
     async def _store_outcome(self, batch: LaneBatch, work: _Work) -> LaneResult:
         """Record a rejection or a dead letter. If that fails, the entry is handled again later."""
         try:
@@ -251,19 +300,20 @@ class FailurePolicy:
         except LaneHeldError:
             return LaneResult(batch, FailureKind.HELD, alone=True)
         except Exception as error:
-            (received,) = batch.entries
-            if is_unavailable(error):
-                # The entry itself may be the cause, for example if its dead letter exceeds max_allowed_packet.
-                answers = await self._recorder.record_outage(received, error, self._settings.reconnect_delay_max)
-                failure_kind = FailureKind.OUTAGE if answers else FailureKind.OUTAGE_FOR_ALL
-                return LaneResult(batch, failure_kind, repr(error), alone=True)
-            if not is_retryable(error):
-                log_fields = {"consumer": self._consumer.name, "entry_id": received.id}
-                _log.error(
-                    "could not record the outcome of an entry; it is tried again", extra=log_fields, exc_info=error
-                )
-                await self._recorder.record(received, error, _BLOCKED_RETRY_SECONDS)
-            return LaneResult(batch, alone=True, retry_in=_BLOCKED_RETRY_SECONDS)
+            return await self._after_failed_store(batch, error)
+
+    async def _after_failed_store(self, batch: LaneBatch, error: Exception) -> LaneResult:
+        (received,) = batch.entries
+        if is_unavailable(error):
+            # The entry itself may be the cause, for example if its dead letter exceeds max_allowed_packet.
+            answers = await self._recorder.record_outage(received, error, self._settings.reconnect_delay_max)
+            failure_kind = FailureKind.OUTAGE if answers else FailureKind.OUTAGE_FOR_ALL
+            return LaneResult(batch, failure_kind, repr(error), alone=True)
+        if not is_retryable(error):
+            log_fields = {"consumer": self._consumer.name, "entry_id": received.id}
+            _log.error("could not record the outcome of an entry; it is tried again", extra=log_fields, exc_info=error)
+            await self._recorder.record(received, error, _BLOCKED_RETRY_SECONDS)
+        return LaneResult(batch, alone=True, retry_in=_BLOCKED_RETRY_SECONDS)
 
 
 def _delay_for(error: RetryLater) -> float:

@@ -93,6 +93,13 @@ class FailureRecorder:
             log_failure(_log, "could not read the last error of an event", problem, entry_id=received.id)
             return None
 
+    async def begin_giving_up(self, received: Received, error: str) -> str | None:
+        """Store the decision to give up, and return its error text. Return None if the entry isn't a valid event."""
+        attempt = self._attempt(received, ErrorReport(error), None)
+        if attempt is None:
+            return None
+        return await self._threads.run(self._stores.failures.begin_giving_up, self._consumer.name, attempt)
+
     async def put_back(self, dead: Replay, text: str) -> None:
         """Turn a failed replay back into a dead letter."""
         await self._threads.run(self._stores.dead_letters.fail, dead, text)

@@ -4,20 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import secrets
 from collections import deque
 
 from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.base.errors import RelayError
-from zzol_relay.base.log import get_logger
-from zzol_relay.consumers.redis.group import Group
+from zzol_relay.consumers.failures.unfinished_calls import MAX_UNFINISHED_CALLS, UnfinishedCalls
 from zzol_relay.consumers.sql.dead_letter_queue import Replay
 from zzol_relay.consumers.sql.inbox import LaneHeldError
 
-_log = get_logger("zzol_relay.consumer")
-
-_MAX_UNFINISHED_ATTEMPTS = 3
-"""Allow several unfinished attempts, because another event's handler may have caused the crash."""
 _MAX_SKIPPED_REPLAYS = 1000
 _EVENT_LOOP_TIMEOUT_SECONDS = 60.0
 """How long a handler's thread waits for the event loop. The limit is needed because the loop may have stopped."""
@@ -28,15 +22,10 @@ class OutageError(Exception):
 
 
 class UnfinishedReplays:
-    """Detects replays that crash their process. Each attempt sets a marker in Redis, which a crash leaves behind.
+    """Detects replays that crash their process."""
 
-    A marker in the database would be rolled back by the crash. While Redis is unavailable, replays still run, but their
-    attempts aren't counted.
-    """
-
-    def __init__(self, group: Group) -> None:
-        self._group = group
-        self._token = secrets.token_hex(8)
+    def __init__(self, calls: UnfinishedCalls) -> None:
+        self._calls = calls
         self._skipped: deque[str] = deque(maxlen=_MAX_SKIPPED_REPLAYS)
         self._committed: list[Replay] = []
 
@@ -58,7 +47,7 @@ class UnfinishedReplays:
             # round to give it time.
             self._skipped.append(_marker_name(dead))
             raise LaneHeldError(dead.channel, ends_transaction=False)
-        if unfinished >= _MAX_UNFINISHED_ATTEMPTS:
+        if unfinished >= MAX_UNFINISHED_CALLS:
             raise RelayError(f"begun {unfinished} times and never finished: does its handler end the process?")
 
     def end_later(self, dead: Replay) -> None:
@@ -70,25 +59,12 @@ class UnfinishedReplays:
             await self.end(self._committed.pop())
 
     async def end(self, dead: Replay) -> None:
-        try:
-            await self._group.end_replay(_marker_name(dead), self._token)
-        except Exception as error:
-            _log.info(
-                "could not record the end of a dead letter's replay in Redis",
-                extra={"consumer": dead.consumer, "error": repr(error)},
-            )
+        await self._calls.end(_marker_name(dead))
 
     async def _begin(self, dead: Replay) -> int:
         ended = [_marker_name(each) for each in self._committed]
         self._committed = []
-        try:
-            return await self._group.begin_replay(_marker_name(dead), self._token, ended)
-        except Exception as error:
-            _log.info(
-                "could not record the start of a dead letter's replay in Redis; the replay continues",
-                extra={"consumer": dead.consumer, "error": repr(error)},
-            )
-            return 0
+        return await self._calls.begin(_marker_name(dead), ended)
 
 
 def _marker_name(dead: Replay) -> str:

@@ -2,7 +2,6 @@
 
 1. ``inbox``: records which events a consumer has handled. ``lone_event`` is the fast path for a single event.
 2. ``dead_letter_queue``: stores events that couldn't be handled. The ``dead_letters`` package shows them to operators.
-   ``dead_letter_copies`` copies them to a consumer's ``dead_letter_stream``.
 3. ``groups``: tracks which consumer groups exist, in case Redis loses them.
 4. ``bookmarks``: stores the committed offsets that a consumer rewinds to after a lossy failover.
 5. ``isolation``: sets each transaction's isolation level. ``driver`` sends the savepoint statements around handlers.

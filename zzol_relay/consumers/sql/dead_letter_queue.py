@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import uuid
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgspec
@@ -142,7 +143,8 @@ class DeadLetterQueue:
     """Stores dead letters and tracks their replays.
 
     A dead letter starts with the status DEAD_LETTER, and becomes PENDING when an operator replays it. The consumer then
-    handles it again, and sets the status to DONE on success or back to DEAD_LETTER on failure.
+    handles it again, and sets the status to DONE on success or back to DEAD_LETTER on failure. A dead letter that
+    ``on_give_up`` has resolved has the status COMPENSATED from the start.
     """
 
     def __init__(self, database: Database) -> None:
@@ -165,6 +167,7 @@ class DeadLetterQueue:
         event: InboundEvent | None,
         deliveries: int,
         error: str,
+        status: str = "DEAD_LETTER",
     ) -> bool:
         """Store an entry as a dead letter in the caller's transaction. Return False if it is already stored."""
         event_id = event.event_id.bytes if event is not None and event.event_id is not None else None
@@ -173,29 +176,27 @@ class DeadLetterQueue:
             # After losing data, Redis may reuse an entry ID for another event. Adding a leading zero avoids the unique
             # key conflict without changing the ID's numeric value.
             entry_id = entry_id.replace("-", "-0")
-        try:
-            with connection.begin_nested():
-                bytes_safe(connection).execute(
-                    self._t.insert().values(
-                        consumer=consumer,
-                        stream_key=stream_key,
-                        entry_id=entry_id,
-                        event_id=event_id,
-                        event_type=event.type if event is not None else None,
-                        channel=channel,
-                        sequence=event.sequence if event is not None else None,
-                        fields=msgspec.msgpack.encode(dict(fields)),
-                        status="DEAD_LETTER",
-                        deliveries=deliveries,
-                        replays=0,
-                        last_error=storable(connection, error),
-                        created_at=utc_now(),
-                        updated_at=utc_now(),
-                    )
+        with suppress(IntegrityError), connection.begin_nested():
+            bytes_safe(connection).execute(
+                self._t.insert().values(
+                    consumer=consumer,
+                    stream_key=stream_key,
+                    entry_id=entry_id,
+                    event_id=event_id,
+                    event_type=event.type if event is not None else None,
+                    channel=channel,
+                    sequence=event.sequence if event is not None else None,
+                    fields=msgspec.msgpack.encode(dict(fields)),
+                    status=status,
+                    deliveries=deliveries,
+                    replays=0,
+                    last_error=storable(connection, error),
+                    created_at=utc_now(),
+                    updated_at=utc_now(),
                 )
-        except IntegrityError:
-            return False
-        return True
+            )
+            return True
+        return False
 
     def pending_after(self, connection: Connection, consumer: str, last_id: int) -> list[PendingReplay]:
         """Return the page of the consumer's pending replays that follows ``last_id``, in ID order."""

@@ -29,6 +29,7 @@ from zzol_relay.base.database.sqlalchemy_private import check_commit_preparation
 from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.inbound_event import InboundEvent
+from zzol_relay.consumers.consumer import Handler
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.handler_calls import HandlerCalls, converting_exit_exceptions
 from zzol_relay.consumers.monitoring.handler_span import HandlerSpan
@@ -101,10 +102,13 @@ class TransactionAdapter:
         return loop.run_in_executor(self._threads, call_isolated, loop, in_own_context)
 
     @contextmanager
-    def begin(self, span: HandlerSpan) -> Iterator[Transaction[HandlerCalls]]:
-        """Open a transaction for handlers. Commit at the end of the block, or roll back on an exception."""
+    def begin(self, span: HandlerSpan, handler: Handler | None = None) -> Iterator[Transaction[HandlerCalls]]:
+        """Open a transaction for handlers. Commit at the end of the block, or roll back on an exception.
+
+        If ``handler`` is given, the transaction calls it instead of the consumer's handler.
+        """
         open_scope = self._session_scope if self._consumer.begin is None else self._foreign_scope
-        with open_scope(span) as scope:
+        with open_scope(span, handler or self._consumer.handler) as scope:
             handlers = HandlerCalls(scope, self._stores.inbox, span, shares=self.shares)
             has_fast_path = self._engine.dialect.name != "sqlite" and scope.keeps_isolation_level()
             yield Transaction(self._consumer, self._stores, scope.connection, handlers, has_fast_path=has_fast_path)
@@ -127,16 +131,16 @@ class TransactionAdapter:
                 yield Transaction[Any](self._consumer, self._stores, connection, handlers=None)
 
     @contextmanager
-    def _foreign_scope(self, span: HandlerSpan) -> Iterator[Scope]:
+    def _foreign_scope(self, span: HandlerSpan, handler: Handler) -> Iterator[Scope]:
         """Open a transaction through another ORM, such as Django's."""
         assert self._consumer.begin is not None
-        call_handler = functools.partial(call_and_wait, self._consumer.handler, None)
+        call_handler = functools.partial(call_and_wait, handler, None)
         with span, converting_exit_exceptions(), self._consumer.begin(call_handler) as scope, _hiding_parameters():
             limit_permanently(scope.connection.connection.dbapi_connection, self._database_timeout)
             yield scope
 
     @contextmanager
-    def _session_scope(self, span: HandlerSpan) -> Iterator[Scope]:
+    def _session_scope(self, span: HandlerSpan, handler: Handler) -> Iterator[Scope]:
         consumer = self._consumer
         timeout = None if consumer.timeout is None else HandlerTimeout(consumer.name, consumer.timeout)
         gate = Gate(is_async=self._is_async, max_wait=self._database_timeout)
@@ -145,7 +149,7 @@ class TransactionAdapter:
         try:
             with (
                 self._pool_slot(),
-                self._session(gate, timeout) as (session, call_handler),
+                self._session(handler, gate, timeout) as (session, call_handler),
                 span,
                 converting_exit_exceptions(),
                 _hiding_parameters(),
@@ -169,10 +173,9 @@ class TransactionAdapter:
 
     @contextmanager
     def _session(
-        self, gate: Gate, timeout: HandlerTimeout | None
+        self, handler: Handler, gate: Gate, timeout: HandlerTimeout | None
     ) -> Iterator[tuple[Session, Callable[[InboundEvent], object]]]:
         """Yield a new session, and a function that calls the handler with it."""
-        handler = self._consumer.handler
         chosen: Any = self._consumer.session_class
         session_class = handler_session_class(chosen)
         if not self._is_async:

@@ -7,7 +7,7 @@ import dataclasses
 from zzol_relay.base.database.failed_attempts import FailedAttempts
 from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
 from zzol_relay.consumers.failures.replays import UnfinishedReplays
-from zzol_relay.consumers.sql.dead_letter_copies import DeadLetterCopies
+from zzol_relay.consumers.failures.unfinished_calls import UnfinishedCalls
 from zzol_relay.consumers.sql.dead_letter_queue import DeadLetterQueue
 from zzol_relay.consumers.sql.inbox import Inbox
 
@@ -20,11 +20,11 @@ class ConsumerStores:
     """The handled events, and the last sequence number handled in each channel."""
     dead_letters: DeadLetterQueue
     """Failed events that are waiting for an operator."""
-    copies: DeadLetterCopies | None = None
-    """Set if the consumer has a ``dead_letter_stream``."""
     failures: FailedAttempts
     """Failed attempts, for operators to inspect."""
+    unfinished_calls: UnfinishedCalls
+    """Counts the calls that started and never ended."""
     unfinished_replays: UnfinishedReplays
-    """Counts the replay attempts that started and never ended."""
+    """The same for replay attempts."""
     safeguards: ConsumerSafeguards
     """Detects and recovers from data loss in the database or Redis."""

@@ -30,7 +30,7 @@ _MAX_ENTRY_ID_LENGTH = 41
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Delivered:
-    """A consumer's outcome: ``applied``, ``rejected``, ``discarded``, ``stale``, ``declined``, ``dead``."""
+    """A consumer's outcome, as stored in the inbox, such as ``applied``, ``compensated`` or ``dead``."""
 
     consumer: str
     outcome: str

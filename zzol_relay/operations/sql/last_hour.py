@@ -72,7 +72,7 @@ def read_last_hour(database: Database) -> HourRows:
     inbox = tables.inbox_dead_letter.c
     unsent = select(outbox.due_at.label("at")).where(outbox.status == Status.DEAD_LETTER.value)
     unsent = unsent.order_by(outbox.status.desc(), outbox.due_at.desc(), outbox.id.desc())
-    unhandled = select(inbox.created_at.label("at")).order_by(inbox.id.desc())
+    unhandled = select(inbox.created_at.label("at")).where(inbox.status != "COMPENSATED").order_by(inbox.id.desc())
 
     def read(connection: Connection) -> HourRows:
         both = zip(_by_minute(connection, unsent), _by_minute(connection, unhandled), strict=True)

@@ -114,7 +114,7 @@ def _retry_outcome(tables: Tables, retried_at: datetime) -> Any:
     finished = {
         "applied": ReplayOutcome.SUCCEEDED.value,
         "rejected": ReplayOutcome.REJECTED.value,
-        "dead": ReplayOutcome.FAILED.value,
+        **dict.fromkeys(("dead", "compensated"), ReplayOutcome.FAILED.value),
         **dict.fromkeys(("discarded", "stale", "declined"), ReplayOutcome.DISCARDED.value),
     }
     of_consumer = case(finished, value=inbox_outcome, else_=unfinished)
