@@ -277,6 +277,8 @@ def _type(module: str, annotation: ast.expr) -> str:
         package = "hub" if word[1] == "hubs" else word[1]
         return _type(f"zzol_relay.{package}", ast.Name(word[2]))
 
+    if ast.unparse(annotation) in ("DurationField", "MomentField"):
+        return _type("zzol_relay.base.config.parsing.times", ast.Name(ast.unparse(annotation).removesuffix("Field")))
     text = re.sub(r"(?<![\w.'])\w+", written_out, ast.unparse(annotation))
     # The docstrings give the limits of Annotated[int, Meta(le=1024)] in words.
     text = re.sub(r"Annotated\[(\w+), Meta\(.*?\)]", r"\1", text)

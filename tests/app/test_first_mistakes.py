@@ -107,7 +107,7 @@ def test_a_secret_in_place_of_tokens(tokens, tmp_path):
 
 
 def test_a_bare_secret_for_tokens():
-    with pytest.raises(AttributeError, match="Tokens needs a dict") as refused:
+    with pytest.raises(ConfigurationError, match="Tokens needs a dict") as refused:
         Tokens("hush" * 10)
     assert "hush" not in str(refused.value)
 

@@ -3,13 +3,14 @@
 import math
 import time
 from datetime import UTC, datetime, timedelta
+from typing import get_args, get_type_hints
 
 import pytest
 from sqlalchemy.orm import Session
 
 from zzol_relay import ConfigurationError, DeadLetterFilter, Event, InvalidEventError, Settings, Stream
 from zzol_relay.base.errors import RequestTimeoutError
-from zzol_relay.hub import Grant, Limits, Tokens
+from zzol_relay.hub import Backend, Grant, Limits, Tokens
 from zzol_relay.projections import Timer
 
 KEYS = {"a": "k" * 32}
@@ -25,6 +26,16 @@ def test_durations(two_hours):
         "older_than": 7200,
         "newer_than": 7200,
     }
+
+
+def test_the_hubs_time_fields_declare_what_they_accept():
+    durations = [name for name, kind in get_type_hints(Limits).items() if timedelta in get_args(kind)]
+    limits = Limits(**dict.fromkeys(durations, timedelta(seconds=2)))
+    assert {getattr(limits, name) for name in durations} == {2.0}
+    assert all(name.endswith("per_second") for name, kind in get_type_hints(Limits).items() if kind is float)
+    assert timedelta in get_args(get_type_hints(Backend)["timeout"])
+    assert Backend(secret="s" * 20, rpc="http://127.0.0.1/rpc", timeout=timedelta(seconds=2)).timeout == 2.0
+    assert datetime in get_args(get_type_hints(Grant)["expires"])
 
 
 def test_moments():

@@ -15,6 +15,7 @@ from django.urls import path, reverse
 from tests.django.project import logins
 from tests.django.project import settings as project_settings
 from tests.support.dashboard import Visitor
+from zzol_relay import ConfigurationError
 from zzol_relay.django import dashboard_urls, get_relay
 
 PAUSE = {"subject": "all:", "reason": "für Ann"}
@@ -99,3 +100,8 @@ def test_every_link_of_the_overview_works_and_updates_hold_no_thread(visit):
     update = staff.get("/ops/relay/live", Accept="text/event-stream").text
     assert re.fullmatch(r"data: .{100,}\n\nevent: again\nretry: \d{4,5}\ndata: \n\n", update)
     assert visit().get("/live", Accept="text/event-stream").text.startswith("event: over")
+
+
+def test_a_string_as_hidden_types_is_refused_when_the_urls_load():
+    with pytest.raises(ConfigurationError, match="must be a list"):
+        dashboard_urls(hidden_types="payment.*")

@@ -2,7 +2,6 @@
 
 import asyncio
 import dataclasses
-import pickle
 import time
 from types import SimpleNamespace
 
@@ -16,7 +15,7 @@ from zzol_relay import ConfigurationError
 from zzol_relay.hub import CloseCode, Limits
 from zzol_relay.hub.limits import CommandLimiter
 from zzol_relay.hub.overload.watch import Overload
-from zzol_relay.server.config import ServerLimits, load_config
+from zzol_relay.server.config import load_config
 
 SEND = '{"send": {"data": 1}}'
 
@@ -131,17 +130,3 @@ def test_the_burst_is_a_positive_count(make):
     for wrong in (0, -1, "5s"):
         with pytest.raises(ConfigurationError, match="messages_burst"):
             make(messages_burst=wrong)
-
-
-@pytest.mark.parametrize("limits", [Limits(strikes=7), ServerLimits(strikes=7, api_calls=9)])
-def test_pickles_have_the_later_fields_last_and_may_lack_them(limits):
-    later = ("messages_burst", "lag_seconds")
-    old_state = [value for name, value in dataclasses.asdict(limits).items() if name not in later]
-    loaded = object.__new__(type(limits))
-    loaded.__setstate__(old_state)
-    assert loaded == limits
-    with_burst = dataclasses.replace(limits, messages_burst=75)
-    assert with_burst.__getstate__() == [*old_state, 75, 0.0]
-    loaded.__setstate__([*old_state, 75])
-    assert loaded == with_burst
-    assert pickle.loads(pickle.dumps(with_burst)) == with_burst

@@ -22,6 +22,7 @@ from django.urls import NoReverseMatch, include, re_path, reverse
 from zzol_relay.app import Relay
 from zzol_relay.base.background.callables import refuse_async
 from zzol_relay.base.background.event_loop import has_greenlets_for_threads
+from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.django.relays import get_relay
 
 if TYPE_CHECKING:
@@ -55,6 +56,9 @@ def dashboard_urls(
     ``hidden_types``.
     """
     refuse_async(role=role)
+    # The dashboard checks this too, but isn't created until its first request.
+    if isinstance(hidden_types, str):
+        raise ConfigurationError(f"hidden_types must be a list; write hidden_types=[{hidden_types!r}]")
     served = _DashboardBridge(using, payloads, hidden_types)
 
     def view(request: HttpRequest, zzol_page: str = "", **captured: Any) -> HttpResponse:

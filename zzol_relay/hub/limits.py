@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 import math
 
+from zzol_relay.base.config.parsing.times import DurationField, time_field
 from zzol_relay.base.config.parsing.values import read_limit
 from zzol_relay.base.errors import ConfigurationError
 
@@ -21,7 +22,9 @@ MIN_PROBE_INTERVAL_SECONDS = 0.25
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """Resource limits and timeouts for a hub. Durations are in seconds, and sizes are in bytes.
+    """Resource limits and timeouts for a hub. Sizes are in bytes.
+
+    A duration is a number of seconds, a ``timedelta``, or text such as ``"500ms"``.
 
     ::
 
@@ -73,25 +76,25 @@ class Limits:
     """
     user_connections: int = 20
     """Maximum number of connections per user in one channel. Beyond that, the oldest is closed with code 3504."""
-    handshake_timeout: float = 10.0
+    handshake_timeout: DurationField = time_field(default=10.0)
     """Timeout for the opening handshake. The client then has the same amount of time to send ``connect``."""
-    command_timeout: float = 10.0
+    command_timeout: DurationField = time_field(default=10.0)
     """Timeout for a command, including your callback. When it expires, the callback is canceled and the client receives
     error 100.
     """
-    max_delay: float = 0.25
+    max_delay: DurationField = time_field(default=0.25)
     """The latency target for load shedding: how long inputs may wait to be processed.
 
     If more inputs arrive than the process can handle within this time, the hub refuses some of them with a temporary
     error 100, and refuses new connections with HTTP 503. ``math.inf`` means no limit.
     """
-    ping_interval: float = 25.0
+    ping_interval: DurationField = time_field(default=25.0)
     """Time between pings."""
-    ping_timeout: float = 10.0
+    ping_timeout: DurationField = time_field(default=10.0)
     """Time to wait for a pong."""
-    refresh_grace: float = 25.0
+    refresh_grace: DurationField = time_field(default=25.0)
     """How long a client has to provide a new token after the old one expires."""
-    kick_wait: float = 5.0
+    kick_wait: DurationField = time_field(default=5.0)
     """Maximum time to spend delivering already committed events to a client that is being disconnected, unsubscribed or
     blocked. Delivery usually takes milliseconds.
     """
@@ -113,7 +116,7 @@ class Limits:
     """Maximum combined size of all replay buffers. Entries are evicted from empty rooms first, then from the least
     recently active rooms.
     """
-    replay_linger: float = 120.0
+    replay_linger: DurationField = time_field(default=120.0)
     """How long a room's replay buffer is kept after its last client has left."""
     history_entries: int = 20_000
     """Maximum number of a shard's entries to read from Redis for clients that have missed more than the replay buffer
@@ -121,7 +124,7 @@ class Limits:
     """
     history_bytes: int = 16 * 1024 * 1024
     """Maximum total size of the entries in one read from Redis for recovering clients. See ``history_entries``."""
-    position_interval: float = 10.0
+    position_interval: DurationField = time_field(default=10.0)
     """How often the hub records in Redis which rooms have had no new events, so that their clients can still recover
     after trimming. Keep this well below the streams' retention period.
     """
@@ -131,7 +134,7 @@ class Limits:
     To avoid losing inputs after a network stall, multiply the client's rate by the length of the stall. For example, 15
     inputs per second for 5 seconds need a burst of 75.
     """
-    lag_seconds: float = 0.0
+    lag_seconds: DurationField = time_field(default=0.0)
     """How much later than usual a pong may arrive before the client counts as lagging. 0 turns this check off.
 
     Set it to 0.25 to keep "latest only" events fresh behind a proxy, whose buffers hide the lag from ``lag_bytes``.
@@ -144,8 +147,9 @@ class Limits:
             value = getattr(self, field.name)
             if value is None and field.name == "messages_burst":
                 continue
-            if not isinstance(value, int | float) or (value == math.inf and field.type in (float, "float")):
-                value = read_limit(field.name, value, whole=field.type in (int, "int", "int | None"))
+            is_whole = field.type in (int, "int", "int | None")
+            if not isinstance(value, int | float) or (value == math.inf and not is_whole):
+                value = read_limit(field.name, value, whole=is_whole)
                 object.__setattr__(self, field.name, value)
             if value == 0 and field.name == "lag_seconds":
                 continue

@@ -114,7 +114,8 @@ def load_config(values: Mapping[str, Any], more_streams: Mapping[str, Any]) -> C
     limits = _table("[limits]", values.get("limits", {}))
     field_types = get_type_hints(ServerLimits)
     check_names("[limits]", limits, field_types)
-    limits = {name: read_limit(name, value, whole=field_types[name] is not float) for name, value in limits.items()}
+    whole = {name for name, kind in field_types.items() if kind in (int, int | None)}
+    limits = {name: read_limit(name, value, whole=name in whole) for name, value in limits.items()}
     tables = {"streams", "webhooks", "recurring", "backend", "limits"}
     plain = {name: values[name] for name in values.keys() & set(Config.__struct_fields__) - tables}
     if isinstance(plain.get("host"), str):

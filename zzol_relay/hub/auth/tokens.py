@@ -24,7 +24,7 @@ import jwt
 import msgspec
 
 from zzol_relay.base.config.parsing.key_forms import checked_key
-from zzol_relay.base.config.parsing.times import Duration, to_seconds, to_timestamp
+from zzol_relay.base.config.parsing.times import Duration, MomentField, time_field, to_seconds, to_timestamp
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.pydantic_models import encode_model
 from zzol_relay.base.pyjwt_versions import signing_key, verifying_key
@@ -80,7 +80,7 @@ class Grant:
         user: The user's ID.
         channel: The channel that a subscription token is for. None for a connection token.
         allow: The channels and whole streams that the user may subscribe to. A string is split on spaces and commas.
-        expires (float | datetime): When the grant expires, as a Unix time or a timezone-aware time.
+        expires: When the grant expires, as a Unix time or a timezone-aware time.
         info: Information about the user that other clients can see through presence.
         channels: The channels to which the server subscribes the connection.
         subs: Like ``channels``, but maps each channel to the subscription's ``info`` and ``data``.
@@ -90,7 +90,7 @@ class Grant:
     user: str
     channel: str | None = None
     allow: tuple[str, ...] = ()
-    expires: float = math.inf
+    expires: MomentField = time_field(default=math.inf)
     info: Any = None
     channels: tuple[str, ...] = dataclasses.field(default=(), compare=False)
     subs: Mapping[str, Mapping[str, Any]] = dataclasses.field(default_factory=dict, compare=False)
@@ -250,7 +250,7 @@ class Tokens:
                 " If your provider's tokens have no aud claim, set token_issuer (issuer in Python) instead"
             )
         if not hasattr(keys, "items"):
-            raise AttributeError(
+            raise ConfigurationError(
                 f"Tokens needs a dict of named keys, not {type(keys).__name__}: Tokens({{'2026-01': secret}})"
             )
         self._keys = {name: _load(name, key.encode() if isinstance(key, str) else key) for name, key in keys.items()}

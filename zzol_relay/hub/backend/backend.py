@@ -11,6 +11,7 @@ from msgspec import Meta
 
 from zzol_relay.base.config.parsing.key_forms import unwrapped
 from zzol_relay.base.config.parsing.placeholders import refuse_placeholder
+from zzol_relay.base.config.parsing.times import DurationField, time_field
 from zzol_relay.base.config.parsing.values import read
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.http_client import checked_url
@@ -57,8 +58,8 @@ class Backend:
     """The URL that authorizes publishing in streams with ``Rules(publish="backend")``."""
     rpc: str | None = dataclasses.field(default=None, repr=False)
     """The URL that handles RPCs from clients."""
-    timeout: float = 1.0
-    """The timeout for each call, in seconds. Must be less than ``Limits.command_timeout``."""
+    timeout: DurationField = time_field(default=1.0)
+    """The timeout for each call. Must be less than ``Limits.command_timeout``."""
     in_flight: int = 128
     """The maximum number of concurrent calls of each kind. A single user is limited to one sixteenth of this."""
     headers: Collection[str] = ()

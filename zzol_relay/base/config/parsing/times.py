@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from zzol_relay.base.config.parsing.values import duration
 from zzol_relay.base.errors import ConfigurationError
@@ -12,6 +13,27 @@ Duration = float | str | timedelta
 """A number of seconds, a ``timedelta``, or text such as ``"2h"``."""
 Moment = float | datetime
 """A Unix time in seconds, or a ``datetime`` with a time zone."""
+
+if TYPE_CHECKING:
+    _Given = TypeVar("_Given")
+
+    class _FloatField(Generic[_Given]):
+        """Tells type checkers that a dataclass accepts ``_Given`` for a field, and converts it to a float."""
+
+        def __get__(self, instance: object, owner: object) -> float: ...
+
+        def __set__(self, instance: object, value: _Given) -> None: ...
+
+    DurationField = _FloatField[Duration]
+    MomentField = _FloatField[Moment]
+else:
+    DurationField = Duration
+    MomentField = Moment
+
+
+def time_field(*, default: float) -> Any:
+    """Declare the default of a ``DurationField`` or ``MomentField``, where type checkers would reject a plain float."""
+    return default
 
 
 def to_seconds(name: str, value: Duration, *, unlimited: bool = False, negative: bool = False) -> float:
