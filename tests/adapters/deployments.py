@@ -140,7 +140,8 @@ class Deployment:
         """The call that sends a value to a room, or to all clients."""
         if self.kind == "channels":
             return call("group_send", room or "everyone", {"type": "show", "value": value})
-        return call("server_emit" if self.kind in FLASK else "emit", "show", value, to=room)
+        recipient = {} if room is None else {"to": room}
+        return call("server_emit" if self.kind in FLASK else "emit", "show", value, **recipient)
 
     def enter(self, client, room):
         """The call that adds a client to a room."""

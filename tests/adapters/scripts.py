@@ -126,8 +126,7 @@ class SocketIOScript(_Script):
         one = self._random.choice(_ROOMS)
         several = self._random.sample(_ROOMS + sids, 3)
         many = [f"empty-{number}" for number in range(500)] + several
-        falsy = self._random.choice([None, "", 0])
-        return self._random.choice([one, one, one, self._random.choice(sids), several, tuple(several), many, falsy])
+        return self._random.choice([one, one, one, self._random.choice(sids), several, tuple(several), many])
 
 
 class ChannelsScript(_Script):

@@ -2,11 +2,10 @@
 
 import asyncio
 import functools
-import inspect
 import json
 import threading
 import uuid
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from unittest import mock
@@ -22,11 +21,11 @@ from sqlalchemy.orm import Session
 from websockets.asyncio.client import connect
 
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.note_model import Note, warned_names
+from tests.support.note_model import Note
 from tests.support.outbox import make_dead
 from tests.support.streams import entries
 from tests.support.waiting import until
-from zzol_relay import ConfigurationError, DeadLetterFilter, RecordingError, Relay, Stream
+from zzol_relay import ConfigurationError, DeadLetterFilter, InvalidEventError, RecordingError, Relay, Stream
 from zzol_relay.socketio import AsyncEmitter
 
 NO_REDIS = "unix:///nonexistent/redis.sock"
@@ -98,7 +97,7 @@ def test_a_synchronous_task_may_commit_after_its_event_loop_has_ended(sio):
     emit.assert_awaited_once_with("moved", 4)
 
 
-async def test_first_mistakes_are_named(sio, sqlite_engine, make_relay, caplog):
+async def test_first_mistakes_are_named(sio, sqlite_engine, make_relay):
     relay = make_relay(sqlite_engine, start=False)
     with pytest.raises(ConfigurationError, match="AsyncServer"):
         AsyncEmitter(relay, socketio.Server(async_mode="threading"), "room")
@@ -110,8 +109,8 @@ async def test_first_mistakes_are_named(sio, sqlite_engine, make_relay, caplog):
     with pytest.raises(RecordingError, match="first argument"):
         await emitter.emit("moved", {})
     async with client_of(sio):
-        await commit(sqlite_engine, emitter.emit, "moved")
-    assert "add 'async with emitter:'" in caplog.text
+        with pytest.raises(ConfigurationError, match="add 'async with emitter:'"):
+            await commit(sqlite_engine, emitter.emit, "moved")
 
 
 @ON_ONE_DATABASE
@@ -190,7 +189,7 @@ async def test_republished_and_foreign_entries_are_skipped(sio, engine, relay_ta
 
 
 @pytest.mark.parametrize(
-    ("arguments", "options", "warns"),
+    ("arguments", "options", "is_refused"),
     [
         ([None], {}, True),
         ([], {"to": None}, True),
@@ -200,35 +199,24 @@ async def test_republished_and_foreign_entries_are_skipped(sio, engine, relay_ta
         ([None], {"room": "A"}, False),
     ],
 )
-async def test_a_recipient_that_may_be_an_unflushed_key_warns_once(sio, arguments, options, warns, caplog, request):
+async def test_a_recipient_that_may_be_an_unflushed_key_is_refused(sio, arguments, options, is_refused):
     engine = create_async_engine("sqlite+aiosqlite://")
     emitter = AsyncEmitter(Relay(engine, [Stream(name="io")], redis_url=NO_REDIS), sio, "io")
     async with AsyncSession(engine) as session:
         await session.run_sync(lambda target: Note.metadata.create_all(target.connection()))
-        await emitter.emit(session, "after a flush", 1, *arguments, **options)
-        for _ in range(2):
-            session.add(Note())
-            await emitter.emit(session, request.node.name, 1, *arguments, **options)
+        session.add(Note())
+        with pytest.raises(InvalidEventError, match="flush") if is_refused else nullcontext():
+            await emitter.emit(session, "note", 1, *arguments, **options)
         await session.commit()
     await engine.dispose()
-    assert warned_names(caplog) == [request.node.name] * warns
 
 
-async def test_an_unflushed_recipient_also_warns_in_production(sio, sqlite_engine, make_relay, caplog):
+async def test_an_unflushed_room_is_also_refused_in_production(sio, sqlite_engine, make_relay):
     emitter = AsyncEmitter(make_relay(sqlite_engine, start=False), sio, "room")
-    Note.metadata.create_all(sqlite_engine)
     with Session(sqlite_engine) as session:
         session.add(note := Note())
-        await emitter.emit(session, "private note", to=note.id)
-        session.add(note := Note())
-        await emitter.enter_room(session, "sid", f"note:{note.id}")
-        session.commit()
-    assert warned_names(caplog) == ["private note", "enter_room"]
-
-
-def test_the_signature_of_emit_has_no_sentinel():
-    assert inspect.signature(AsyncEmitter.emit).parameters["to"].default is None
-    assert inspect.iscoroutinefunction(AsyncEmitter.emit)
+        with pytest.raises(InvalidEventError, match="flush"):
+            await emitter.enter_room(session, "sid", f"note:{note.id}")
 
 
 async def test_an_awaited_commit_has_sent_the_encoded_frames(sio, monkeypatch):
@@ -252,7 +240,7 @@ async def test_a_mock_of_the_class_gets_the_call(sio, autospec):
     emitter = AsyncEmitter(Relay(engine, [Stream(name="io")], redis_url=NO_REDIS), sio, "io")
     with mock.patch.object(socketio.AsyncServer, "emit", autospec=autospec) as emit:
         async with AsyncSession(engine) as session:
-            await emitter.emit(session, "moved", 4, None)
+            await emitter.emit(session, "moved", 4)
             await session.commit()
     await engine.dispose()
     emit.assert_awaited_once_with(*([sio] if autospec else []), "moved", 4)
@@ -290,11 +278,10 @@ async def test_a_client_gets_nothing_that_was_committed_before_the_start(sio, en
 async def test_a_client_that_is_connected_at_the_start_gets_the_backlog(sio, engine, relay_tables, make_relay):
     relay = make_relay(engine, mode="polling", worker=False)
     emitter = AsyncEmitter(relay, sio, "room")
-    async with client_of(sio) as (client, _):
-        await commit(engine, emitter.emit, "waiting")
-        async with emitter:
-            relay.run_once()
-            assert await client.recv() == '42["waiting"]'
+    await commit(engine, emitter.emit, "waiting")
+    async with client_of(sio) as (client, _), emitter:
+        relay.run_once()
+        assert await client.recv() == '42["waiting"]'
 
 
 @pytest.mark.parametrize("fault", ["hangs", "fails"])

@@ -1,5 +1,6 @@
 """``Emitter`` in an application's own tests: no Redis and no tables. ``test_differential.py`` has real clients."""
 
+import contextlib
 import functools
 import json
 import threading
@@ -15,7 +16,7 @@ from flask_socketio import SocketIO, send
 from flask_sqlalchemy import SQLAlchemy
 from socketio.packet import Packet
 
-from tests.support.note_model import Note, warned_names
+from tests.support.note_model import Note
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, InvalidEventError, PayloadTooLargeError, Stream, UnknownStreamError
 from zzol_relay.flask import Emitter, FlaskRelay
@@ -57,7 +58,7 @@ def game(request, sqlite_url):
 def test_the_default_recipients_are_those_of_flask_socketio(game, caplog):
     @game.handle
     def handler():
-        game.emitter.emit("own", to=None)
+        game.emitter.emit("own")
         game.emitter.emit("others", broadcast=True, include_self=False)
         game.emitter.server_emit("all")
         assert names(game.ann) == []
@@ -119,7 +120,7 @@ def test_a_missing_commit_sends_nothing_and_warns_once_for_each_name(game, caplo
     [
         ({"callback": print}, InvalidEventError, "callback"),
         ({"ignore_queue": True}, InvalidEventError, "ignore_queue"),
-        ({"to": None}, InvalidEventError, "no current client"),
+        ({"to": None}, InvalidEventError, "recipient is None"),
         ({"include_self": False}, InvalidEventError, "no current client"),
         ({"to": ["A", None]}, InvalidEventError, "room"),
         ({"to": object()}, InvalidEventError, "room"),
@@ -183,7 +184,7 @@ def test_any_collection_of_sids_is_skipped(game, kind):
 
 
 @pytest.mark.parametrize(
-    ("method", "options", "warns"),
+    ("method", "options", "is_refused"),
     [
         ("server_emit", {"to": None}, True),
         ("server_emit", {"room": None}, True),
@@ -199,20 +200,37 @@ def test_any_collection_of_sids_is_skipped(game, kind):
     ],
 )
 @pytest.mark.parametrize("game", ["memory"], indirect=True)
-def test_a_recipient_that_may_be_an_unflushed_key_warns_once(game, method, options, warns, caplog, request):
-    emit = getattr(game.emitter, method)
-
+def test_a_recipient_that_may_be_an_unflushed_key_is_refused(game, method, options, is_refused):
     @game.handle
     def handler():
         Note.metadata.create_all(game.db.engine)
-        emit("after a flush", **options)
-        for _ in range(2):
-            game.session.add(Note())
-            emit(request.node.name, "secret", **options)
+        game.session.add(Note())
+        with pytest.raises(InvalidEventError, match="flush") if is_refused else contextlib.nullcontext():
+            getattr(game.emitter, method)("note", **options)
+        game.session.commit()
+        game.emitter.server_emit("handled")
         game.session.commit()
 
-    assert warned_names(caplog) == [request.node.name] * warns
-    assert "secret" not in caplog.text
+    received = names(game.ann)
+    assert received == ["handled"] if is_refused else "handled" in received
+
+
+@pytest.mark.parametrize("is_spied_on", [False, True])
+@pytest.mark.parametrize("game", ["memory"], indirect=True)
+def test_an_empty_recipient_is_not_a_broadcast(game, is_spied_on, monkeypatch):
+    if is_spied_on:
+        monkeypatch.setattr(game.socketio, "emit", mock.Mock(wraps=game.socketio.emit))
+
+    @game.handle
+    def handler():
+        game.emitter.enter_room(0)
+        for recipient in ([], (), "", 0):
+            for name in ("to", "room"):
+                game.emitter.server_emit(repr(recipient), **{name: recipient})
+                game.emitter.emit(repr(recipient), broadcast=True, **{name: recipient})
+        game.session.commit()
+
+    assert (names(game.ann), names(game.bob)) == (["0"] * 4, [])
 
 
 @pytest.mark.parametrize("is_spied_on", [False, True])
@@ -248,7 +266,7 @@ def test_a_spy_on_socketio_gets_the_call(game, place, monkeypatch):
 
     @functools.wraps(emit)
     def spy(*arguments, **options):
-        calls.append((*arguments[-2:], options["to"]))
+        calls.append((*arguments[-2:], options.get("to")))
         emit(*arguments, **options)
 
     monkeypatch.setattr(owner, "emit", spy)

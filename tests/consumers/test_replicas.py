@@ -15,7 +15,7 @@ from tests.support.outbox import column, execute
 from tests.support.replicas import database_url, replicated  # noqa: F401 - fixtures
 from tests.support.streams import entries
 from tests.support.waiting import until, wait_until
-from zzol_relay import RecordingError, Stream
+from zzol_relay import ConfigurationError, RecordingError, Stream
 
 WRITES = {"all writes": (Insert, Update, Delete), "no inserts": (Update, Delete), "only flushes": ()}
 """What a session sends to the primary beside its flushes. The second is the example in SQLAlchemy's manual."""
@@ -234,7 +234,5 @@ def test_a_position_is_read_where_the_state_is(make_relay, engine, replica, capl
         def get_bind(self, *arguments, **others):
             return next(turns)
 
-    for _ in range(2):
-        with TakingTurns() as session:
-            relay.position(session, "room:A")
-    assert ["miss events" in each.getMessage() for each in warnings(caplog)] == [True]
+    with TakingTurns() as session, pytest.raises(ConfigurationError, match="switches servers"):
+        relay.position(session, "room:A")

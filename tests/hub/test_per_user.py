@@ -292,3 +292,17 @@ async def test_a_hub_without_the_rule_filters_from_its_start(serve, redis_client
     server.hub.send("room:A", DEALT)
     add(redis_client, "A", {"was": DEALT})
     await ann.has(FOR_OTHERS if own_field else FOR_ANN, {"was": FOR_OTHERS})
+
+
+async def test_a_running_hub_adopts_the_rule_of_a_hub_that_starts_later(serve, sqlite_engine, make_relay, redis_client):
+    ruled, unruled = (make_relay(sqlite_engine, heartbeat_interval=0.1) for _ in range(2))
+    server = await serve(relay=unruled)
+    database = process_of(unruled).database
+    # The other process's heartbeat is known from before it had a hub.
+    await until(lambda: len(database.effective_settings.running) == 2)
+    await until(lambda: not process_of(unruled).deployment.settings_sync._unchecked)
+    await serve(relay=ruled, rules=RULES)
+    await until(lambda: server.hub._rules.of("room:A").per_user == "hands")
+    ann = await server.peer("A", user="ann")
+    add(redis_client, "A", DEALT)
+    await ann.has(FOR_ANN)

@@ -19,6 +19,11 @@ HANDS = {"ann": ["ace"], "bob": ["king"]}
 AS_TEXT = json.dumps({"turn": 3, "hands": HANDS})
 
 
+@pytest.fixture(autouse=True)
+def _forget_warnings():
+    per_user._once.seen.clear()
+
+
 @pytest.fixture
 def make_hub(sqlite_engine, make_relay):
     relay = make_relay(sqlite_engine, [Stream(name="room"), Stream(name="chat")], start=False)
@@ -55,31 +60,46 @@ def test_an_ordinary_name(make_hub, caplog, name):
     assert not warnings(caplog)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("data", "said"),
     [
         ({"Hands": HANDS}, "'Hands'"),
         ({"Hands": [HANDS]}, "'Hands'"),
-        ({"hand": HANDS}, "'hand'"),
         ({"hnads": HANDS}, "similar name"),
         ({"hans": HANDS}, "similar name"),
         (b'{"a":1e999,"b":%b,"Hands":{"ann":"ace"}}' % (b"9" * 5000), "'Hands'"),
     ],
     ids=lambda value: str(value)[:30],
 )
-def test_the_first_events_show_a_mistake_once(make_hub, caplog, data, said):
+def test_a_misspelled_field_is_withheld_and_reported_once(make_hub, caplog, data, said):
     hub = make_hub()
-    assert all(pass_through(hub, data) for _ in range(3))
+    assert all(b"ace" not in pass_through(hub, data).data for _ in range(30))
     (warning,) = warnings(caplog)
-    assert said in warning
-    assert "'dealt' of 'room'" in warning
-    assert not any(secret in warning for secret in ("ann", "'ace", "king", "hans"))
+    (suspicion,) = hub._per_user_validator.suspicions()
+    assert said in suspicion.problem
+    assert "'dealt' of 'room'" in suspicion.problem
+    assert not any(secret in warning + suspicion.problem for secret in ("ann", "'ace", "king", "hans"))
+
+
+@pytest.mark.parametrize("name", ["hand", "Hands", "hands ", "data.hands", "hands, roles", "hands[*]", "'hands'"])
+def test_a_misspelled_rule_hides_the_field_from_everyone(name):
+    assert per_user.view(AS_TEXT.encode(), name, "ann") == b'{"turn":3}'
+
+
+def test_a_corrected_rule_works_beside_the_stored_misspelling():
+    assert json.loads(per_user.view(AS_TEXT.encode(), "hands", "ann", ["Hands"]))["hands"] == {"ann": ["ace"]}
+
+
+@pytest.mark.parametrize("key", ["card", "carts"])
+def test_the_singular_or_another_word_is_sent_with_a_warning(make_hub, caplog, key):
+    hub = make_hub("cards")
+    assert all(json.loads(pass_through(hub, {key: {"rank": 7}}).data) == {key: {"rank": 7}} for _ in range(3))
+    (warning,) = warnings(caplog)
+    assert "every client gets it" in warning
 
 
 @pytest.mark.parametrize("data", [{"ann": {"hands": HANDS}}, [{"hands": HANDS}], {"hands": HANDS, "was": AS_TEXT}])
 def test_a_nested_field_is_emptied_and_reported_once(make_hub, caplog, data):
-    per_user._warn_once.cache_clear()
     hub = make_hub()
     assert all(b"king" not in pass_through(hub, data).data for _ in range(30))
     (warning,) = warnings(caplog)
@@ -154,7 +174,6 @@ def test_other_strings_pass(text):
 
 
 async def test_a_string_containing_the_per_user_field_is_always_withheld_without_raising(serve, redis_client, caplog):
-    per_user._warn_once.cache_clear()
     server = await serve(rules=RULES, snapshot=lambda member: Snapshot(AS_TEXT))
     eve = await server.peer(user="eve")
     assert (await eve.subscribe())["data"] is None
@@ -169,14 +188,15 @@ async def test_a_string_containing_the_per_user_field_is_always_withheld_without
     assert "king" not in caplog.text
 
 
-async def test_the_state_from_a_backend_is_searched_too(serve, caplog):
+async def test_the_state_from_a_backend_is_searched_too(serve):
     async with Site().running() as site:
         backend = Backend(secret="the-secret-of-the-tests", timeout=20, subscribe=site.url("subscribe"))
         server = await serve(backend=backend, rules={"room": Rules(subscribe="backend", per_user="hands")})
         site.answers["subscribe"] = {"result": {"data": {"Hands": HANDS}}}
-        await server.peer("A", user="eve")
-    (warning,) = warnings(caplog)
-    assert "a snapshot of 'room'" in warning
+        eve = await server.peer(user="eve")
+        assert (await eve.subscribe())["data"] == {}
+    (suspicion,) = server.hub._per_user_validator.suspicions()
+    assert "a snapshot of 'room'" in suspicion.problem
 
 
 @pytest.mark.extended

@@ -1,7 +1,6 @@
 """``status``, ``check`` and the dashboard name the settings on which processes disagree."""
 
 import dataclasses
-import logging
 
 import pytest
 
@@ -136,8 +135,8 @@ async def test_the_deployment_remembers_per_user(relay_tables, make_relay, engin
             process_of(relay).deployment.settings_sync.sync(with_redis=False)
         return read_effective_settings(database, Settings()).stored.get(PER_USER)
 
-    def errors():
-        return [each.per_user for each in caplog.records if each.levelno == logging.ERROR]
+    def mismatches():
+        return [each.per_user for each in caplog.records if "lacks the deployment's rule" in each.getMessage()]
 
     def problems(relay):
         relay.beat()
@@ -154,15 +153,15 @@ async def test_the_deployment_remembers_per_user(relay_tables, make_relay, engin
     async with hub(first, "hands"):
         first.beat()
         await until(lambda: pass_ten_minutes(first) == "hands")
-        assert (errors(), problems(first)) == ([], [])
+        assert (mismatches(), problems(first)) == ([], [])
     await until(no_heartbeat_shows_a_hub)
     async with hub(second, None):
-        await until(lambda: errors() == [""])
+        await until(lambda: mismatches() == [""])
         assert pass_ten_minutes(second) == "hands"
         assert 'none in second; "hands" in the database' in problems(second)[0]
     assert problems(second) == []
     async with hub(second, "cards"):
-        await until(lambda: errors() == ["", "cards"])
+        await until(lambda: mismatches() == ["", "cards"])
         second.beat()
         assert pass_ten_minutes(second, first) == "hands", "the first process still runs"
         first.stop()

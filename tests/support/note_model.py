@@ -11,8 +11,3 @@ class Note(_Base):
     __tablename__ = "note"
 
     id: Mapped[int] = mapped_column(primary_key=True)
-
-
-def warned_names(caplog):
-    """The event names in the warnings that advise a flush."""
-    return [record.event_name for record in caplog.records if "flush()" in record.getMessage()]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextvars import ContextVar
 from typing import Any
 
 from flask import current_app, has_request_context, request
@@ -15,14 +14,8 @@ from zzol_relay.flask.extension import FlaskRelay, add_emitter, applications_of,
 from zzol_relay.socketio import commands
 from zzol_relay.socketio.forwarding import check_version, forward
 from zzol_relay.socketio.local_delivery import EmitCall, flask_delivery
-from zzol_relay.socketio.recipients import has_none_as_recipient, warn_if_unflushed
+from zzol_relay.socketio.recipients import with_one_recipient
 from zzol_relay.socketio.sessions import Key, record_command
-
-_is_recipient_checked = ContextVar("zzol_relay_is_recipient_checked", default=False)
-"""True while ``emit`` calls ``server_emit``, which must not warn about a ``to=None`` that ``emit`` itself supplied.
-
-This isn't passed as an argument because subclasses may override ``server_emit``.
-"""
 
 
 class Emitter:
@@ -37,8 +30,8 @@ class Emitter:
         emitter.emit("moved", {"square": 4}, to=move.game_id)
         db.session.commit()
 
-    Flush the session before you emit. Until then, generated keys and foreign keys are None, so the event would go to
-    the wrong clients.
+    Flush the session before you emit. Until then, generated keys and foreign keys are None, and ``to=None`` raises an
+    error. An empty list of recipients reaches nobody.
 
     Create the emitter once, alongside the relay. ``stream`` must be one of the relay's streams, and must not be used
     for anything else. Calls with the same ``key`` take effect in order. By default, all calls share one key, so their
@@ -63,19 +56,13 @@ class Emitter:
         ``EventError`` if you pass ``callback`` or ``ignore_queue``, if the data is too large, or if a room isn't a str,
         int or UUID.
         """
-        is_recipient_none = has_none_as_recipient(options)
-        room = options.pop("room", None)
-        to = options.pop("to", None) or room
-        if to is None and not broadcast:
-            to = _require_current_sid("to", "pass to=room, or broadcast=True for all clients")
+        options = with_one_recipient(options)
+        if "room" in options:
+            options["to"] = options.pop("room")
+        if "to" not in options and not broadcast:
+            options["to"] = _require_current_sid("to", "pass to=room, or broadcast=True for all clients")
         options.setdefault("namespace", _request_attribute("namespace"))
-        if is_recipient_none:
-            warn_if_unflushed(session_of(self._relay), str(event))
-        token = _is_recipient_checked.set(True)
-        try:
-            self.server_emit(event, data, to=to, key=key, **options)
-        finally:
-            _is_recipient_checked.reset(token)
+        self.server_emit(event, data, key=key, **options)
 
     def server_emit(
         self, event: str, data: Any = None, *, include_self: bool = True, key: Key = None, **options: Any
@@ -86,11 +73,8 @@ class Emitter:
         """
         if not include_self and not options.get("skip_sid"):
             options["skip_sid"] = _require_current_sid("include_self", "pass skip_sid instead")
-        if has_none_as_recipient(options) and not _is_recipient_checked.get():
-            warn_if_unflushed(session_of(self._relay), str(event))
-        # For Flask-SocketIO, an empty room means all clients.
-        as_for_server = options | {"room": options.get("room") or None}
-        command = commands.emit_command(_packet_class(self._socketio()), event, data, **as_for_server)
+        options = with_one_recipient(options)
+        command = commands.emit_command(_packet_class(self._socketio()), event, data, **options)
         self._record(command, key, EmitCall(event, data, options))
 
     def enter_room(self, room: Any, *, sid: str | None = None, namespace: str | None = None, key: Key = None) -> None:

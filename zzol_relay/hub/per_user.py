@@ -8,13 +8,14 @@ Only this module decides what a user sees. With ``per_user = "hands"``:
     ann           {"turn":3,"hands":{"ann":[7, 9]}}
     a spectator   {"turn":3,"hands":{}}
 
-The filter fails closed in five ways:
+The filter fails closed in six ways:
 
 - Data is split as soon as it enters the hub, and ``Publication.data`` holds the spectator's view. Code that forgets to
   specify a user therefore sends too little, never too much.
 - The top-level object is rebuilt from its decoded keys, so an escaped or duplicate key can't slip through. Values
   aren't decoded, so numbers keep their precision.
 - An object under the same key below the top level is emptied for everyone.
+- If the data lacks the field, a top-level key that looks like a misspelling of it is left out.
 - Data that isn't JSON raises ``ValueError``, because there is no way to locate its private parts.
 - A string containing a JSON object with the field, such as the result of ``model_dump_json()``, becomes ``null``.
 """
@@ -22,6 +23,7 @@ The filter fails closed in five ways:
 from __future__ import annotations
 
 import functools
+import itertools
 import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -29,8 +31,9 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec import Raw
 
+from zzol_relay.base.config.parsing.field_names import Likeness, likeness
 from zzol_relay.base.events.pydantic_models import names_set_in
-from zzol_relay.base.log import get_logger
+from zzol_relay.base.log import Once, get_logger
 from zzol_relay.hub.nested_fields import emptied
 from zzol_relay.hub.wire.codes import ErrorCode, RefusedError
 from zzol_relay.hub.wire.protocol import as_json
@@ -39,6 +42,11 @@ _log = get_logger("zzol_relay.hub")
 
 STRING_ADVICE = "Pass the model or the dict itself, and not its JSON as a string."
 NESTED_ADVICE = "Move the field to the top level of the data. If everyone may see it, give it another name."
+NAME_ADVICE = "Set per_user to the exact name of one field at the top level of the data."
+
+MAX_NAME_CHARS = 100
+_MAX_COMPARED_KEYS = 100
+"""Bounds the time spent looking for a misspelling, since clients may choose an event's keys."""
 
 Shares = dict[str, bytes]
 """Maps each user ID to that user's share, encoded as a JSON key-value pair: ``{"ann": b'"ann":[7, 9]'}``."""
@@ -49,8 +57,10 @@ OtherKeys = Mapping[tuple[str, str], Sequence[str]]
 _END = b"}}"
 """The private field always comes last in a view, so a share can be inserted just before these closing braces."""
 
+_once = Once()
 _decode_object = msgspec.json.Decoder(dict[str, Raw]).decode
 _encode = msgspec.json.Encoder().encode
+_cached_likeness = functools.lru_cache(maxsize=1024)(likeness)
 
 
 class Split(NamedTuple):
@@ -109,8 +119,10 @@ def for_spectators(
     if taken_out is not None:
         shares = taken_out
     public = _without_unfiltered(public, field)
-    if shares is None or not _is_object(public):
+    if not _is_object(public):
         return public, None
+    if shares is None:
+        return _without_misspelled(public, field), None
     return _with_empty_field(public, key), shares
 
 
@@ -131,8 +143,31 @@ def view(data: bytes, field: str | None, user: str, other_fields: Sequence[str] 
 def withheld(data: bytes, fields: Sequence[str]) -> bytes:
     """Return the data without anyone's share of these fields."""
     for field in fields:
-        data, _ = for_spectators(data, field)
+        # Don't look for misspellings here, because the field in use may be the corrected name of this one.
+        public, shares = split(data, field)
+        data = _without_unfiltered(public, field)
+        if shares is not None:
+            data = _with_empty_field(data, field)
     return data
+
+
+def similar_keys(values: Mapping[str, Raw], field: str) -> dict[str, Likeness]:
+    """Return the keys that resemble the field's name and could hold private data, each with its likeness."""
+    containers = (key for key, value in values.items() if len(value) > 2 and memoryview(value)[0] in b"{[")
+    found = {}
+    for key in itertools.islice(containers, _MAX_COMPARED_KEYS):
+        similarity = _cached_likeness(field, key[:MAX_NAME_CHARS])
+        # A list can't be keyed by user ID, so it is only suspicious if it has the configured name.
+        if similarity is Likeness.SAME_WORD or (similarity and _is_object(bytes(values[key]))):
+            found[key] = similarity
+    return found
+
+
+def is_misspelling(key: str, field: str, similarity: Likeness) -> bool:
+    """Return whether a similar key is so close to the field's name that clients must not receive it."""
+    # The singular is a natural name for public data, such as the played "card" beside the private "cards".
+    is_singular = similarity is Likeness.SINGULAR_OR_PLURAL and len(key) < len(field)
+    return similarity >= Likeness.TYPO and not is_singular
 
 
 def is_double_encoded(data: bytes, field: str) -> bool:
@@ -182,18 +217,33 @@ def _with_empty_field(public: bytes, key: str) -> bytes:
 def _without_unfiltered(public: bytes, field: str) -> bytes:
     """Withhold the private data that is left in ``public`` because it isn't at the top level."""
     if is_double_encoded(public, field):
-        _warn_once("per_user cannot filter JSON inside a string, so clients get null", field, STRING_ADVICE)
+        if _once.is_first(("string", field)):
+            _log.warning(
+                "per_user cannot filter JSON inside a string, so clients get null",
+                extra={"field": field, "fix": STRING_ADVICE},
+            )
         return b"null"
     filtered = emptied(public, field)
-    if filtered is not public:
-        _warn_once("per_user found its field below the top level, so clients get it empty", field, NESTED_ADVICE)
+    if filtered is not public and _once.is_first(("nested", field)):
+        _log.warning(
+            "per_user found its field below the top level, so clients get it empty",
+            extra={"field": field, "fix": NESTED_ADVICE},
+        )
     return filtered
 
 
-@functools.cache
-def _warn_once(message: str, field: str, fix: str) -> None:
-    """Warn only once per field. A faulty snapshot would otherwise log a warning for every join."""
-    _log.warning(message, extra={"field": field, "fix": fix})
+def _without_misspelled(public: bytes, field: str) -> bytes:
+    values = top_level(public)
+    similar = similar_keys(values, field)
+    misspelled = {key for key, similarity in similar.items() if is_misspelling(key, field, similarity)}
+    if not misspelled:
+        return public
+    if _once.is_first(("misspelled", field)):
+        _log.warning(
+            "the data has a misspelling of the per_user field, so clients do not get that key",
+            extra={"field": field, "fix": NAME_ADVICE},
+        )
+    return _encode({key: value for key, value in values.items() if key not in misspelled})
 
 
 def _set_by_client(field: str) -> RefusedError:

@@ -1,8 +1,9 @@
 """Warn when a ``per_user`` rule doesn't seem to match the field it is meant to protect.
 
-The rule names a top-level field that maps user IDs to private data. If the name is wrong, every client receives
-everyone's data. This module checks the configured name, and samples each stream's first events and snapshots. It
-reports each problem to operators as a ``Suspicion``, but never changes what clients receive.
+The rule names a top-level field that maps user IDs to private data. ``per_user`` withholds an obvious
+misspelling, but can't decide about a key that is merely similar. This module checks the configured name, and samples
+each stream's first events and snapshots. It reports each problem to operators as a ``Suspicion``, but never changes
+what clients receive.
 
 Keys in the data may be user IDs, so a warning only quotes a key if it is a variant of the configured name.
 
@@ -11,14 +12,10 @@ See ``docs/reference/hub-reference.md`` for where the warnings appear, and for t
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Mapping
 from typing import Any
 
-from msgspec import Raw
-
 import zzol_relay.hub.per_user as per_user
-from zzol_relay.base.config.parsing.field_names import Likeness, likeness, name_problem
+from zzol_relay.base.config.parsing.field_names import Likeness, name_problem
 from zzol_relay.base.deployment.sql.heartbeat import Suspicion
 from zzol_relay.base.log import get_logger
 from zzol_relay.hub.nested_fields import emptied
@@ -29,10 +26,6 @@ _log = get_logger("zzol_relay.hub")
 
 _MAX_TYPES = 100
 _SAMPLES_PER_TYPE = 10
-_MAX_KEYS = 1000
-_MAX_NAME = 100
-
-ADVICE = "Set per_user to the exact name of one field at the top level of the data."
 
 
 def field_name_warning(stream: str, field: str) -> str | None:
@@ -40,10 +33,7 @@ def field_name_warning(stream: str, field: str) -> str | None:
     flaw = name_problem(field)
     if flaw is None:
         return None
-    return (
-        f"per_user={field!r} of {stream!r} {flaw}. Unless the data has exactly this key,"
-        " every client gets every user's data"
-    )
+    return f"per_user={field!r} of {stream!r} {flaw}. Users get their private data only if it has exactly this key"
 
 
 class PerUserValidator:
@@ -67,7 +57,7 @@ class PerUserValidator:
         if until_seen:
             self._unconfirmed_names.add(stream)
         _warn(stream, warning)
-        self._suspect(f"per-user:{stream}", warning, ADVICE)
+        self._suspect(f"per-user:{stream}", warning, per_user.NAME_ADVICE)
 
     def sample_event(self, stream: str, event_type: str, data: bytes, *, had_field: bool) -> None:
         """Sample an event's rendered JSON. ``had_field`` means that the private field was removed before rendering."""
@@ -98,7 +88,7 @@ class PerUserValidator:
 
     def _inspect(self, stream: str, event_type: str | None, json: bytes, had_field: bool) -> None:
         field = self._fields[stream]
-        what = "a snapshot" if event_type is None else f"an event {event_type[:_MAX_NAME]!r}"
+        what = "a snapshot" if event_type is None else f"an event {event_type[: per_user.MAX_NAME_CHARS]!r}"
         where = f"{what} of {stream!r}"
         finding = f"per-user-data:{stream}"
         public = per_user.split(json, field).public
@@ -111,11 +101,19 @@ class PerUserValidator:
         if had_field or public is not json:
             if stream in self._unconfirmed_names:
                 self._suspicions.pop(f"per-user:{stream}", None)
-        elif found := _misspelled_field(per_user.top_level(json), field):
+        elif similar := per_user.similar_keys(per_user.top_level(json), field):
             self._samples_left[stream][event_type] = 0
+            self._suspect_key(stream, where, *next(iter(similar.items())))
+
+    def _suspect_key(self, stream: str, where: str, key: str, similarity: Likeness) -> None:
+        field = self._fields[stream]
+        found = f"the field {key!r}" if similarity >= Likeness.SINGULAR_OR_PLURAL else "a field with a similar name"
+        if per_user.is_misspelling(key, field, similarity):
+            problem = f"{where} has {found} instead of {field!r}, so clients do not get it"
+        else:
             problem = f"{where} has {found}. per_user={field!r} does not hide that, so every client gets it"
             _warn(stream, problem)
-            self._suspect(finding, problem, ADVICE)
+        self._suspect(f"per-user-data:{stream}", problem, per_user.NAME_ADVICE)
 
     def _suspect(self, name: str, problem: str, advice: str) -> None:
         self._suspicions.setdefault(name, Suspicion(name, problem, advice))
@@ -123,17 +121,6 @@ class PerUserValidator:
 
 def _warn(stream: str, problem: str) -> None:
     _log.warning(
-        "the per_user rule may not hide its field, so every client could get private data",
-        extra={"stream": stream, "problem": problem, "fix": ADVICE},
+        "the per_user rule may not name the field that holds the private data",
+        extra={"stream": stream, "problem": problem, "fix": per_user.NAME_ADVICE},
     )
-
-
-def _misspelled_field(values: Mapping[str, Raw], field: str) -> str | None:
-    """Describe the first key that resembles the configured name and seems to hold private data, or return None."""
-    for key, value in itertools.islice(values.items(), _MAX_KEYS):
-        similarity = likeness(field, key[:_MAX_NAME])
-        opening = bytes(value)[:1]
-        # A list can't be keyed by user ID, so it is only suspicious if it has the configured name.
-        if (opening == b"{" and similarity > Likeness.NONE) or (opening == b"[" and similarity is Likeness.SAME_WORD):
-            return f"the field {key!r}" if similarity >= Likeness.SINGULAR_OR_PLURAL else "a field with a similar name"
-    return None

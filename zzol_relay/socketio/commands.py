@@ -70,7 +70,10 @@ def emit_command(
     callback: object = None,
     ignore_queue: bool = False,
 ) -> Emit:
-    """Build a command, interpreting the arguments as ``Server.emit`` does. Encoder errors propagate unchanged."""
+    """Build a command, interpreting the arguments as ``Server.emit`` does. Encoder errors propagate unchanged.
+
+    Unlike there, an empty recipient isn't a broadcast: ``[]`` reaches nobody, and ``0`` and ``""`` are rooms.
+    """
     if callback is not None or ignore_queue:
         name = "ignore_queue" if ignore_queue else "callback"
         raise InvalidEventError(name, "it works only within one process; remove it, or keep Socket.IO's own emit()")
@@ -81,7 +84,7 @@ def emit_command(
     frames = encoded if isinstance(encoded, list) else [encoded]
     return Emit(
         namespace=_text("namespace", namespace),
-        rooms=_stored_rooms(to or room),
+        rooms=_stored_rooms(room if to is None else to),
         skip_sids=[_text("skip_sid", sid) for sid in skipped if sid],
         frames=[frame if isinstance(frame, str) else BinaryFrame(bytes(frame)) for frame in frames],
     )

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import AsyncExitStack
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self
 
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, scoped_session
 
 from zzol_relay.app import Relay
-from zzol_relay.app.adapters import log, log_loss
+from zzol_relay.app.adapters import log_loss
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.background.executors import run_to_completion
 from zzol_relay.base.background.stopping import shield_from_cancel_scopes
@@ -20,40 +20,26 @@ from zzol_relay.base.background.tasks import TaskSet
 from zzol_relay.base.config.parsing.values import read
 from zzol_relay.base.database.connections.connection import is_in_memory
 from zzol_relay.base.errors import ConfigurationError, RecordingError, UnknownStreamError
-from zzol_relay.base.log import Once
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.socketio import commands
 from zzol_relay.socketio.backlog import without_backlog
 from zzol_relay.socketio.forwarding import check_version, forward_async
 from zzol_relay.socketio.local_delivery import AsyncDelivery, EmitCall
-from zzol_relay.socketio.recipients import has_none_as_recipient, warn_if_unflushed
+from zzol_relay.socketio.recipients import with_one_recipient
 from zzol_relay.socketio.sessions import Key, record_command
 from zzol_relay.subscriptions.subscription import Listener
 
 AnySession = AsyncSession | async_scoped_session[Any] | Session | scoped_session[Any]
-_Method = TypeVar("_Method", bound=Callable[..., Any])
-
-_EXPLICIT_NONE = object()
-_POSITION_OF_TO = 4
-"""The index of ``to`` among the positional arguments, after ``self``, ``session``, ``event`` and ``data``."""
 
 
-def _marking_explicit_none(emit: _Method) -> _Method:
-    """Replace an explicit ``to=None`` with ``_EXPLICIT_NONE``, to distinguish it from an omitted argument.
+class _Everyone:
+    """The default recipient. None can't serve as that, because it's what an unflushed key holds."""
 
-    A sentinel default would be simpler, but would appear in the public signature.
-    """
+    def __repr__(self) -> str:
+        return "EVERYONE"
 
-    @functools.wraps(emit)
-    async def call(*arguments: Any, **options: Any) -> None:
-        positional = list(arguments)
-        if len(positional) > _POSITION_OF_TO and positional[_POSITION_OF_TO] is None:
-            positional[_POSITION_OF_TO] = _EXPLICIT_NONE
-        if "to" in options and options["to"] is None:
-            options["to"] = _EXPLICIT_NONE
-        await emit(*positional, **options)
 
-    return cast(_Method, call)
+_EVERYONE = _Everyone()
 
 
 class AsyncEmitter:
@@ -68,7 +54,7 @@ class AsyncEmitter:
         await emitter.emit(session, "moved", {"square": 4}, to=move.game_id)
         await session.commit()
 
-    Flush before you emit. Until then, generated keys and foreign keys are None, and ``to=None`` sends to all clients.
+    Flush before you emit. Until then, generated keys and foreign keys are None, and ``to=None`` raises an error.
 
     ``stream`` must be one of the relay's streams, reserved for this emitter. Put ``async with emitter:`` in your
     application's lifespan. The block forwards events to this process's clients. It also starts and stops the relay,
@@ -98,28 +84,24 @@ class AsyncEmitter:
         self._running: AsyncExitStack | None = None
         self._tasks = TaskSet()
         self._local_delivery = AsyncDelivery(server)
-        self._once = Once()
+        self._has_run = False
         process_of(relay).adapter_streams.add_adapter(stream, self)
 
-    @_marking_explicit_none
     async def emit(
-        self, session: AnySession, event: str, data: Any = None, to: Any = None, *, key: Key = None, **options: Any
+        self, session: AnySession, event: str, data: Any = None, to: Any = _EVERYONE, *, key: Key = None, **options: Any
     ) -> None:
         """Emit an event when the session commits. By default, it goes to all clients.
 
-        Like ``AsyncServer.emit``, this accepts ``room``, ``skip_sid`` and ``namespace``.
+        Like ``AsyncServer.emit``, this accepts ``room``, ``skip_sid`` and ``namespace``. An empty list of recipients
+        reaches nobody.
 
         Raises ``EventError`` if you pass ``callback`` or ``ignore_queue``, if the data is too large, or if a room isn't
         a str, an int or a UUID.
         """
         target = _resolved(session)
-        recipients = options
-        if to is _EXPLICIT_NONE:
-            recipients = options | {"to": None}
-        elif to is not None:
+        if to is not _EVERYONE:
             options["to"] = to
-        if has_none_as_recipient(recipients):
-            warn_if_unflushed(_sync_session(target), str(event))
+        options = with_one_recipient(options)
         command = commands.emit_command(self._server.packet_class, event, data, **options)
         await self._record(target, command, key, EmitCall(event, data, options))
 
@@ -154,6 +136,7 @@ class AsyncEmitter:
             listener = await self._listener()
             await stack.enter_async_context(self._relay.subscribe(self._stream, listener, on_loss=log_loss))
             self._running = stack.pop_all()
+        self._has_run = True
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
@@ -189,7 +172,7 @@ class AsyncEmitter:
         if self._is_local(session):
             local = self._local_delivery.of(session, call)
         else:
-            self._warn_if_not_forwarding()
+            self._require_forwarding()
         name = None if call is None else call.event
 
         def record(target: Session) -> None:
@@ -200,11 +183,12 @@ class AsyncEmitter:
         else:
             record(session)
 
-    def _warn_if_not_forwarding(self) -> None:
-        if self._running is None and self._server.eio.sockets and self._once.is_first():
-            log.warning(
-                "this process's Socket.IO clients get no recorded emits; add 'async with emitter:' to its lifespan",
-                extra={"stream": self._stream},
+    def _require_forwarding(self) -> None:
+        # A process without clients, such as a task worker, only records. Clients may also linger during a shutdown.
+        if not self._has_run and self._server.eio.sockets:
+            raise ConfigurationError(
+                "this process's Socket.IO clients would get no recorded emits; add 'async with emitter:' to its"
+                " lifespan"
             )
 
 

@@ -94,6 +94,9 @@ def _frames_or_call(
 
     ``owner.emit`` is looked up now, so a mock only has to be active during the emitter call, not during the commit.
     """
+    if not call.options.get("to", call.options.get("room", True)):
+        # Socket.IO's own emit() would broadcast.
+        return frames.prepare
     emit = owner.emit
     data = _snapshot(call.data)
     options = _snapshot(call.options)

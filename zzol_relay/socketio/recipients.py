@@ -1,8 +1,4 @@
-"""Warn, once per event name, if a recipient may have been read from an unflushed object.
-
-An unflushed object's generated keys are None, and Socket.IO treats a recipient of None as a broadcast. The check must
-run before the emitter flushes the session.
-"""
+"""Refuse recipients that were probably read from an unflushed object, whose generated keys are still None."""
 
 from __future__ import annotations
 
@@ -11,35 +7,33 @@ from typing import Any
 
 from sqlalchemy.orm import Session
 
-from zzol_relay.app.adapters import log
-from zzol_relay.base.log import Once
-from zzol_relay.outbox.unflushed_keys import has_unflushed_objects, is_made_from_none
+from zzol_relay.base.errors import InvalidEventError
+from zzol_relay.outbox.unflushed_keys import refuse_unflushed_key
 from zzol_relay.socketio.commands import Command, Emit
 
-_MAX_WARNED_NAMES = 1000
-"""Stop warning after this many event names. This bounds memory if an application generates names dynamically."""
 
-_once = Once(limit=_MAX_WARNED_NAMES)
+def with_one_recipient(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Keep either ``to`` or ``room``. Raise ``InvalidEventError`` if the caller has passed them only as None.
+
+    Socket.IO would treat None as a broadcast.
+    """
+    given = [name for name in ("to", "room") if name in options]
+    others = {name: value for name, value in options.items() if name not in given}
+    for name in given:
+        if options[name] is not None:
+            return others | {name: options[name]}
+    if given:
+        raise InvalidEventError(
+            given[0],
+            "the recipient is None. Call session.flush() before you read a generated key or a foreign key. For the"
+            " default recipients, leave out to= and room=",
+        )
+    return others
 
 
-def has_none_as_recipient(options: Mapping[str, Any]) -> bool:
-    """Return whether the caller passed ``to`` or ``room``, but only with the value None."""
-    given = [options[name] for name in ("to", "room") if name in options]
-    return bool(given) and all(recipient is None for recipient in given)
-
-
-def has_room_made_from_none(command: Command) -> bool:
-    """Return whether the command names a room such as ``user:None``."""
+def refuse_unflushed_rooms(session: Session, command: Command) -> None:
+    """Raise ``InvalidEventError`` for a room such as ``user:None``. Call this before the session is flushed."""
     rooms = (command.rooms or []) if isinstance(command, Emit) else [command.room]
-    return any(isinstance(room, str) and is_made_from_none(room) for room in rooms)
-
-
-def warn_if_unflushed(session: Session, name: str) -> None:
-    if not has_unflushed_objects(session) or not _once.is_first(name):
-        return
-    log.warning(
-        "an emitter's recipient is None or has None in its name, while the Session has unflushed objects. The wrong"
-        " clients, or all, may get the event. If the recipient is a generated key or a foreign key, call"
-        " session.flush() before you read that key. For a broadcast, leave out to= and room=",
-        extra={"event_name": name},
-    )
+    for room in rooms:
+        if isinstance(room, str):
+            refuse_unflushed_key(session, room)

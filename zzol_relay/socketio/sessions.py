@@ -21,7 +21,7 @@ from zzol_relay.base.log import Once, get_logger
 from zzol_relay.outbox.sessions import call_at_end
 from zzol_relay.socketio.commands import Command
 from zzol_relay.socketio.local_delivery import Prepare
-from zzol_relay.socketio.recipients import has_room_made_from_none, warn_if_unflushed
+from zzol_relay.socketio.recipients import refuse_unflushed_rooms
 
 Key = str | int | uuid.UUID | None
 
@@ -51,8 +51,7 @@ def record_command(
     channel = f"{stream}:{DEFAULT_KEY if key is None else key}"
     outgoing = Event(channel, data["type"], data)
     name = str(name or outgoing.type)
-    if has_room_made_from_none(command):
-        warn_if_unflushed(session, name)
+    refuse_unflushed_rooms(session, command)
     deliver = None
     if local is None:
         relay.record_at_commit(session, outgoing)

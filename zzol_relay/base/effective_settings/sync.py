@@ -123,11 +123,19 @@ class SettingsSync(Part):
         """Refresh ``database.effective_settings``. Database errors propagate and leave the old values in place."""
         with self._lock:
             started = time.monotonic()
+            if self._unchecked or (self._hubs and self._may_have_unstored_rules()):
+                self._store.clear_cache()
             reading = self._store.read(self._own)
             self._database.effective_settings = reading.effective_settings
             self._read_at = started
             self._known_layouts.has_read_settings = True
             return reading
+
+    def _may_have_unstored_rules(self) -> bool:
+        """Return whether another process is so new that it wouldn't store the rules of a hub that it has started."""
+        own_values = self._own[1].values
+        others = [each for each in self._database.effective_settings.running if each.values is not own_values]
+        return any(each.seconds < STORE_AFTER_SECONDS for each in others)
 
     def read_if_stale(self) -> None:
         """Refresh the settings if they're stale, as when the heartbeat isn't running or hasn't succeeded yet."""
@@ -192,8 +200,6 @@ class SettingsSync(Part):
         storing a rule.
         """
         new_hubs = len(self._unchecked)
-        if new_hubs:
-            self._store.clear_cache()
         reading = self.read()
         if any(key.endswith(".per_user") for key in reading.effective_settings.to_store()):
             self._store.clear_cache()
@@ -319,8 +325,8 @@ def _check_per_user(per_user: Mapping[str, str], effective_settings: EffectiveSe
     for stream, field in per_user.items():
         others = _per_user_in(effective_settings, stream) - {field}
         if others:
-            _log.error(
-                "this hub lacks the deployment's rule per_user, and may send private data to all members; give it the"
-                " rule, or see docs/clients/private-data.md to rename the field",
+            _log.warning(
+                "this hub lacks the deployment's rule per_user, so it filters that field anyway; give it the rule, or"
+                " see docs/clients/private-data.md to rename the field",
                 extra={"stream": stream, "per_user": field, "deployment": ", ".join(sorted(others))},
             )

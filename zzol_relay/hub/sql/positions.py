@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-from weakref import WeakSet
 
 from sqlalchemy import Connection, Executable, bindparam, select
 from sqlalchemy.exc import DBAPIError, UnboundExecutionError
@@ -17,13 +16,8 @@ from zzol_relay.base.database.sqlalchemy_private import session_binds
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.events.event import validate_channel
-from zzol_relay.base.log import get_logger
 from zzol_relay.base.matched_texts import NOT_DURABLE
 from zzol_relay.hub.position import Position
-
-_log = get_logger("zzol_relay.hub")
-
-_warned: WeakSet[type[Session]] = WeakSet()
 
 
 def read_position(database: Database, target: Session | scoped_session[Session] | Connection, channel: str) -> Position:
@@ -85,19 +79,15 @@ def _connection_of(database: Database, target: Session | Connection) -> Connecti
             " as your state. Use a Session with one engine"
         )
     if is_routed(target) and not routed:
-        _warn_of_changing_server(database, target, bind)
+        _require_one_server(database, target, bind)
     return target.connection(bind_arguments={"bind": bind})
 
 
-def _warn_of_changing_server(database: Database, session: Session, first: Bind) -> None:
-    """Warn if a Session switches servers between reads, because the state could then come from a lagging replica."""
-    if type(session) in _warned:
-        return
+def _require_one_server(database: Database, session: Session, first: Bind) -> None:
+    """Refuse a Session that switches servers between reads, because the state could come from a lagging replica."""
     second = session.get_bind(clause=select(database.tables.channel))
     if database_identity(second.engine) != database_identity(first.engine):
-        _warned.add(type(session))
-        _log.warning(
-            "a Session switches servers between reads, so a position may not match the state, and clients can miss"
-            " events; read both with a Session that has one engine, such as Session(engine)",
-            extra={"session_class": type(session).__name__},
+        raise ConfigurationError(
+            "this Session switches servers between reads, so the position might not match your state, and clients"
+            " could miss events. Read both with a Session that has one engine, such as Session(engine)"
         )

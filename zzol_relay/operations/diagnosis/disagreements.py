@@ -146,8 +146,8 @@ def _different_per_user(running: Sequence[_Process], effective_settings: Effecti
             yield _warning(
                 f"setting:{key}",
                 f"Hubs disagree about the per_user field of stream {stream}: {_format_by_value(key, by_field)}.",
-                "A hub whose per_user field is different or missing may send private data to all members. Correct its"
-                " per_user rule and restart it. To rename the field, see docs/clients/private-data.md. If you removed"
+                "Hubs filter all of these fields, but releases before 2.0 filter only their own. Correct the per_user"
+                " rules and restart the hubs. To rename the field, see docs/clients/private-data.md. If you removed"
                 f" the rule on purpose, run 'zzol-relay forget-per-user {stream}'.",
             )
 
