@@ -2,12 +2,14 @@
 
 import pytest
 from django.db import transaction
-from pydantic import Field
+from django.utils.translation import gettext_lazy
+from pydantic import BaseModel
 
 from tests.django.project.shop.models import Order
 from tests.support.consumers import FAST
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column
+from tests.support.typed_rows import Masked
 from tests.support.waiting import wait_until
 from tests.typed.models import Rolled
 from zzol_relay import ConfigurationError, Event, InboundEvent, InvalidEventError, UnknownStreamError
@@ -15,6 +17,7 @@ from zzol_relay.django import consumer, declare, get_relay, publish, record, rec
 from zzol_relay.django.consumers import declared
 from zzol_relay.django.management.commands.zzol_consumers import Command
 from zzol_relay.django.relays import event_types
+from zzol_relay.django.testing import recorded_events
 
 pytestmark = ON_ONE_DATABASE
 
@@ -46,7 +49,7 @@ def test_recording_and_publishing_are_checked(engine, has_relay_already):
 
 
 @pytest.mark.extended
-def test_a_subclass_loses_its_undeclared_fields(engine, redis_client, caplog):
+def test_a_subclass_loses_its_undeclared_fields(engine, redis_client):
     class Cheated(Rolled):
         seed: int = 42
 
@@ -57,29 +60,30 @@ def test_a_subclass_loses_its_undeclared_fields(engine, redis_client, caplog):
         record_all([Event("dice:A", "rolled", rolled)])
         record_at_commit("dice:A", "rolled", rolled)
     publish("dice:B", "rolled", rolled)
-    assert event.data == {"player": "ann", "points": 4}
+    assert event.data is rolled
     assert column(engine, "SELECT payload FROM zzol_outbox_event") == [b'{"player":"ann","points":4}'] * 3
     assert {fields["data"] for _, fields in redis_client.xrange("zzol:{dice:0}")} == {'{"player":"ann","points":4}'}
-    assert caplog.text.count("Rolled.seed") == 1
 
 
-@pytest.mark.extended
-def test_a_required_excluded_field_is_removed_and_the_event_is_sent(engine, redis_client):
-    class Seeded(Rolled):
-        seed: int = Field(exclude=True)
+def test_the_declared_model_decides_what_is_sent_of_django_values(engine):
+    class PublicOrder(BaseModel):
+        name: Masked
 
-    class Row(Rolled):
-        seed: int = 42
+    class Listed(BaseModel):
+        title: str
+        orders: list[PublicOrder]
 
-    declare("dice", rolled=Seeded)
-    row = Row(player="ann", points=4)
-    with transaction.atomic():
-        record("dice:A", "rolled", row)
-        record_all([Event("dice:A", "rolled", row)])
-        record_at_commit("dice:A", "rolled", row)
-    publish("dice:B", "rolled", row)
-    assert column(engine, "SELECT payload FROM zzol_outbox_event") == [b'{"player":"ann","points":4}'] * 3
-    assert {fields["data"] for _, fields in redis_client.xrange("zzol:{dice:0}")} == {'{"player":"ann","points":4}'}
+    declare("dice", ordered=PublicOrder, listed=Listed)
+    with recorded_events() as events, transaction.atomic():
+        order = Order.objects.create(name="ann", total=7)
+        record("dice:A", "ordered", order)
+        record("dice:A", "listed", {"title": gettext_lazy("All orders"), "orders": Order.objects.all(), "pin": 1})
+    assert column(engine, "SELECT payload FROM zzol_outbox_event ORDER BY id") == [
+        b'{"name":"a***"}',
+        b'{"title":"All orders","orders":[{"name":"a***"}]}',
+    ]
+    events.committed.one(type="ordered", data={"name": "a***"})
+    events.committed.none(data={"total": 7})
 
 
 def test_a_consumer_gets_the_model(engine):

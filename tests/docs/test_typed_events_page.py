@@ -40,7 +40,7 @@ async def test_the_snippets(page, relay_tables, capsys):
         relay.stop()
         page.names["engine"].dispose()
     assert f"# {error}\n" in page.text
-    assert sorted(capsys.readouterr().out.splitlines()) == ["ann 4"]
+    assert sorted(capsys.readouterr().out.splitlines()) == ["ann 4", "bob 6"]
 
 
 @pytest.mark.release

@@ -1,10 +1,12 @@
 """What a client sends reaches the callbacks as it is, or that one command is refused."""
 
+import dataclasses
 import json
 import math
 from datetime import UTC, datetime
 from decimal import Decimal
 
+import msgspec
 import orjson
 import pydantic
 import pytest
@@ -131,6 +133,27 @@ async def test_a_value_that_no_client_could_have_sent_is_the_servers_error(serve
     errors = [await peer.ask("rpc", method="publish", data=index) for index in range(len(values))]
     errors.append(await peer.ask("rpc", method="reply"))
     assert [(error["code"], error["temporary"]) for error in errors] == [(100, False)] * len(errors)
+
+
+async def test_snapshots_replies_and_sends_leave_out_what_events_leave_out(serve):
+    @dataclasses.dataclass(frozen=True)
+    class Game:
+        turn: int = 3
+        _deck: str = "secret"
+
+    class Table(msgspec.Struct, rename="camel"):
+        last_game: Game
+
+    value = {"_id": 1, "games": [Game(), {Game()}], "table": Table(Game()), "at": datetime.fromisoformat("2027-01-01")}
+    game = {"turn": 3}
+    expected = {"_id": 1, "games": [game, [game]], "table": {"lastGame": game}, "at": "2027-01-01T00:00:00"}
+    server = await serve(snapshot=lambda member: Snapshot(value), rpc=lambda *call: value)
+    peer = await server.peer()
+    assert (await peer.subscribe("A")).get("data") == expected
+    assert await peer.ask("rpc", method="read") == {"data": expected}
+    server.hub.send("room:A", value)
+    server.hub.members("room:A")[0].send(value)
+    await peer.has(expected, expected)
 
 
 async def test_values_that_work_as_event_data_work_in_snapshots_replies_and_sends(serve):

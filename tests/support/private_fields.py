@@ -8,7 +8,6 @@ from pydantic import BaseModel, Field, PlainSerializer
 from sqlalchemy.orm import registry
 
 from zzol_relay import Event
-from zzol_relay.base.events.data import encode_data
 from zzol_relay.typed.declarations import EventTypes
 
 SECRET = "hunter2"
@@ -45,7 +44,7 @@ def sender(model):
     """A function that returns the JSON which a relay would send for some data."""
     types = EventTypes()
     types.declare("room", {"joined": model})
-    return lambda data: types.check(Event("room:A", "joined", data), encode_data(data, 2**30)).decode()
+    return lambda data: types.check(Event("room:A", "joined", data), data, 2**30).decode()
 
 
 def warnings(caplog):
@@ -54,11 +53,6 @@ def warnings(caplog):
 
 def row(**columns):
     return dataclasses.make_dataclass("Row", columns)(**columns)
-
-
-def warnings_with(text, caplog):
-    assert SECRET not in "".join(warnings(caplog))
-    return [each for each in warnings(caplog) if text in each]
 
 
 class Login(User):

@@ -94,13 +94,12 @@ class Generated:
 
     numbers = itertools.count()
 
-    def __init__(self, chance, is_ordinary, depth=0, *, with_serializers=True, requires_hidden=False):
+    def __init__(self, chance, is_ordinary, depth=0, *, with_serializers=True):
         self.chance = chance
         self.with_serializers = with_serializers
         self.name = f"Model{next(self.numbers)}"
         self.config = self.some_config(is_ordinary)
         self.makers = {"kind": lambda form: self.name}
-        self.row_bypasses = set()
         fields = {"kind": (Literal[self.name], self.name)}
         methods = self.some_computed_field()
         # All models share these names, so the secret of one is a public field of another.
@@ -114,10 +113,8 @@ class Generated:
                 annotation, value = chance.choice(ORDINARY if is_ordinary else ORDINARY + CHANGING * 2)
                 self.makers[name] = lambda form, value=value: value
             fields[name] = (annotation, Field(**self.some_alias(name)))
-            if "alias_generator" in self.config or fields[name][1].alias:
-                self.row_bypasses.add(name)
-        if chance.random() < 0.3 or requires_hidden:
-            fields["hidden"] = (str, Field(... if requires_hidden else "", exclude=True, **self.some_alias("hidden")))
+        if chance.random() < 0.3:
+            fields["hidden"] = (str, Field("", exclude=True, **self.some_alias("hidden")))
         if self.wants_serializer():
             methods["write"] = model_serializer(mode="wrap")(model_unchanged)
         base = type("Base", (BaseModel,), {"model_config": self.config} | methods)
@@ -193,7 +190,7 @@ class Generated:
         if form == "subclass":
             return self.subclass(**values)
         if form == "dict":
-            return self.make("model").model_dump(mode="json") | {"pin": "sent"}
+            return self.make("model").model_dump(mode="json") | {"pin": UNDECLARED}
         # The row's own schema says Any, so it writes each inner subclass whole.
         values |= dict.fromkeys(["pin", "hidden", self.secret], UNDECLARED)
         return create_model("Row", __base__=Table, **dict.fromkeys(values, Any))(**values)

@@ -4,6 +4,7 @@ import dataclasses
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Literal, NamedTuple
+from unittest import mock
 
 import pytest
 from pydantic import (
@@ -26,6 +27,7 @@ from tests.support.hub import serving
 from tests.support.private_fields import row
 from tests.support.site import Site
 from zzol_relay import ConfigurationError
+from zzol_relay.app.internals import process_of
 from zzol_relay.hub import Backend, Forward, Rules
 
 RULES = {"room": Rules(per_user="hands")}
@@ -81,17 +83,24 @@ DEALT = {"ann": [1], "bob": [2]}
 OWN = {"ann": [1]}
 
 
+async def publish_like_1_11(relay, data):
+    """Release 1.11 stored a dict or a row under its own keys."""
+    types = process_of(relay).event_types
+    with mock.patch.dict(types.events, clear=True):
+        await relay.publish("room:A", "dealt", data)
+
+
 async def test_the_field_is_private_under_every_key_that_its_model_reads(plain):
     plain.declare("room", dealt=Table, shown=Shown)
     async with serving(plain, rules=RULES) as served:
         ann = await served.peer("A", user="ann")
         await plain.publish("room:A", "dealt", row(turn=1, cards=DEALT))
-        await plain.publish("room:A", "dealt", {"turn": 2, "cards": DEALT})
-        await plain.publish("room:A", "dealt", {"turn": 3, "cards": DEALT, "hands": DEALT})
+        await publish_like_1_11(plain, {"turn": 2, "cards": DEALT})
+        await publish_like_1_11(plain, {"turn": 3, "cards": DEALT, "hands": DEALT})
         await plain.publish("room:A", "dealt", Table(turn=4, cards=DEALT))
         await plain.publish("room:A", "shown", row(cards=DEALT))
         await ann.has(
-            {"turn": 1, "cards": OWN},
+            {"turn": 1, "hands": OWN},
             {"turn": 2, "cards": OWN},
             {"turn": 3, "cards": {}, "hands": OWN},
             {"turn": 4, "hands": OWN},
@@ -111,7 +120,7 @@ async def test_render_gets_no_shares_under_another_key(plain, render, expected):
     plain.declare("room", dealt=Table)
     async with serving(plain, rules=RULES, render=render) as served:
         ann = await served.peer("A", user="ann")
-        await plain.publish("room:A", "dealt", row(cards=DEALT))
+        await publish_like_1_11(plain, row(cards=DEALT))
         await ann.has(expected)
 
 
@@ -263,7 +272,7 @@ def test_a_near_name_is_refused(plain, declared, name):
         {"dealt": model(turn=int)},
         {"dealt": model(hand=int)},
         {"dealt": model(bands=Hands)},
-        {"dealt": model(hands=(Hands, Field(exclude=True)))},
+        {"dealt": model(hands=(Hands, Field({}, exclude=True)))},
         {"dealt": model(game=model(hands=Any))},
         {"dealt": ComputedWithAlias},
         {"dealt": Flattened},
@@ -290,7 +299,7 @@ def test_a_doubt_is_one_warning(plain, caplog, types):
         (model(hands=Any), "hands"),
         (model(hands=dict[str, Played]), "hands"),
         (model(hands=Hands, hand=Hands, score=model(hands=int)), "hands"),
-        (model(hands=Hands, game=(Played, Field(exclude=True))), "hands"),
+        (model(hands=Hands, game=(Played, Field(Played(), exclude=True))), "hands"),
     ],
 )
 def test_a_sound_model_starts_without_a_warning(plain, caplog, declared, name):

@@ -63,13 +63,10 @@ def test_a_forked_child_keeps_the_declarations(relay):
         relay.publish_sync("room:A", "roled")
 
 
-def test_a_required_field_that_is_not_written_is_noticed(plain):
-    class Hidden(BaseModel):
-        pin: int = Field(exclude=True)
-
-    plain.declare("room", hidden=Hidden)
-    with pytest.raises(InvalidEventError, match="pin: Field required"):
-        plain.publish_sync("room:A", "hidden", Hidden(pin=1))
+def test_binary_data_is_refused(plain):
+    plain.declare("room", empty=pydantic.create_model("Empty"))
+    with pytest.raises(InvalidEventError, match="can't be binary"):
+        plain.publish_sync("room:A", "empty", b"\x08")
 
 
 def test_aliases_and_computed_fields_that_readers_understand_pass(plain, redis_client):

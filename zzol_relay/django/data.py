@@ -9,6 +9,7 @@ from typing import Any
 import orjson
 from django.core.serializers.json import DjangoJSONEncoder
 from django.db.models import Model, QuerySet
+from django.utils.functional import Promise
 
 from zzol_relay.base.errors import InvalidEventError
 from zzol_relay.base.events.data import JsonText, decode_data, encode_data
@@ -32,6 +33,15 @@ class _Encoder(DjangoJSONEncoder):
 
 
 _encode = _Encoder().encode
+
+
+def without_lazy_text(data: Any) -> Any:
+    """Evaluate the lazy translations in dicts and lists, because Pydantic doesn't accept them as strings."""
+    if isinstance(data, Promise):
+        return str(data)
+    if type(data) is dict:
+        return {key: without_lazy_text(each) for key, each in data.items()}
+    return type(data)(map(without_lazy_text, data)) if type(data) in (list, tuple) else data
 
 
 def to_json_values(data: Any) -> Any:

@@ -7,10 +7,8 @@ client's cursor in a channel. A *durable* stream takes positions from the outbox
 from __future__ import annotations
 
 import dataclasses
-import sys
 import uuid
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -21,12 +19,11 @@ from zzol_relay.app.internals import process_of
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.database.connections.interrupted import discarding_if_interrupted
 from zzol_relay.base.errors import BrokerUnavailableError, ConfigurationError, InvalidEventError
-from zzol_relay.base.events.data import encode_data
 from zzol_relay.base.events.event import Event, event_of
 from zzol_relay.base.matched_texts import NOT_DURABLE
 from zzol_relay.django.config import SETTING, alias_of, configs
 from zzol_relay.django.consistent_reads import begin_consistent_read
-from zzol_relay.django.data import to_json_values
+from zzol_relay.django.data import to_json_values, without_lazy_text
 from zzol_relay.django.databases import borrowed
 from zzol_relay.django.private import in_tests
 from zzol_relay.django.relays import event_types, running_relay
@@ -194,22 +191,6 @@ def _event(channel: str | Event, type: str, data: Any, latest: str | None = None
     event = event_of(channel, type, data, latest)
     if not isinstance(event, Event) or not isinstance(event.channel, str):
         raise InvalidEventError("channel", "pass a channel such as 'room:ABCD', or an Event")
-    return dataclasses.replace(event, data=_plain_data_of(event))
-
-
-def _plain_data_of(event: Event) -> Any:
-    """Convert the event's data to plain JSON values.
-
-    An ORM object or a subclass instance may have fields that the declared model lacks. They must be removed here,
-    because the relay only sees the resulting dict.
-    """
-    data = to_json_values(event.data)
-    if event.stream not in event_types.events or data == event.data:
-        return data
-    # Safe to suppress: the relay checks the event again, and rejects it after its other checks.
-    with suppress(InvalidEventError):
-        text = encode_data(data, sys.maxsize)
-        pruned = event_types.check(event, text)
-        if pruned != text:
-            return event_types.decoded(event, pruned)
-    return data
+    # A declared type needs the original objects, because their classes decide what may be sent.
+    convert = without_lazy_text if event.stream in event_types.events else to_json_values
+    return dataclasses.replace(event, data=convert(event.data))

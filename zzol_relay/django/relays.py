@@ -124,7 +124,7 @@ def update_declarations() -> None:
 
 def _declare_types(relay: Relay) -> None:
     for stream in event_types.events.keys() & relay.streams.keys():
-        process_of(relay).event_types.adopt(stream, event_types)
+        process_of(relay).event_types.declare(stream, event_types.models_of(stream))
 
 
 def _current(alias: str) -> _CachedRelay:

@@ -28,10 +28,12 @@ import msgspec
 from zzol_relay.base.background.tasks import end_tasks, start_task
 from zzol_relay.base.config.parsing.times import to_timestamp
 from zzol_relay.base.errors import BrokerUnavailableError, PausedError, PublishUncertainError
+from zzol_relay.base.events.client_json import encode_for_client
 from zzol_relay.base.events.data import EncodedData, decode_data, encode_like_event_data
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.events.event import Event
 
+_ENCODER = msgspec.json.Encoder(enc_hook=encode_like_event_data, order="deterministic")
 _NAMESPACE = uuid.UUID("6f1d3c0e-5b57-4c0b-9a43-1f0c7a2e8d64")
 _NON_OWNER_DELAY_MS = 250
 """How long other processes wait for the owner to fire a timer first. This only avoids redundant Redis commands."""
@@ -226,7 +228,7 @@ class Timers:
 
     async def _fire(self, key: str, timer: Timer, reloaded_id: uuid.UUID | None = None) -> None:
         channel = self._channel(key, timer)
-        data = _encode(timer.data)
+        data = encode_for_client(timer.data, _ENCODER)
         own_id = self._event_id(key, timer)
         event_id = reloaded_id or own_id
         while True:
@@ -246,7 +248,7 @@ class Timers:
 
 
 def _encode(data: Any) -> bytes:
-    return msgspec.json.encode(data, enc_hook=encode_like_event_data, order="deterministic")
+    return _ENCODER.encode(data)
 
 
 def _equal_timers(timer: Timer, candidates: Sequence[Timer]) -> list[Timer]:

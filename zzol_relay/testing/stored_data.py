@@ -31,7 +31,7 @@ class StoredData:
         self._converter = converter
         self._written = _json_of(event.data)
         self.stored = self._written
-        """The decoded JSON, without any keys that the event type's declaration strips."""
+        """The decoded JSON, as the event type's declared model writes it."""
         self._declared: tuple[Any, ...] = ()
         self._classes: frozenset[type] = frozenset()
         """All classes in the declaration, including nested ones."""
@@ -44,11 +44,10 @@ class StoredData:
 
     def _follow_declaration(self, event: Event, event_types: EventTypes) -> None:
         data_type = event_types.events[event.stream][event.type]
-        written = encode_data(event.data, sys.maxsize)
-        text = event_types.check(event, written)
+        text = event_types.check(event, event.data, sys.maxsize)
         self.stored = decode_data(text)
         self._declared = data_type.members
-        self._classes = data_type.shapes.classes
+        self._classes = frozenset(each.cls for each in data_type.shapes.records)
         self._as_read = data_type.read(text)
 
     @property
@@ -81,7 +80,7 @@ class StoredData:
         if value == _json_of(part, self._converter):
             return True
         # Also accept the Python form of the value, such as Decimal("1.5") for "1.50".
-        is_stored_whole = value == self._written.get(stored_key)
+        is_stored_whole = isinstance(self._written, dict) and value == self._written.get(stored_key)
         forms = (self._as_read, self.given) if is_stored_whole else (self._as_read,)
         return any(key in fields and fields[key] == part for fields in map(_fields_of, forms))
 

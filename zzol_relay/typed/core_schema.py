@@ -8,7 +8,7 @@ ones.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 Schema = dict[str, Any]
 """A node of a core schema."""
@@ -17,10 +17,10 @@ CLASS_KINDS = ("model", "dataclass", "typed-dict")
 FIELDS_KINDS = ("model-fields", "dataclass-args", "typed-dict")
 SCALAR_KINDS = ("none", "bool", "int", "float", "str")
 
-WRAPPED_KEYS = ("json_schema", "lax_schema", "schema")
+_WRAPPED_KEYS = ("json_schema", "lax_schema", "schema")
 """The keys under which a wrapper node, such as a validator or a default, stores its inner schema."""
-_VALUE_KEYS = (
-    *WRAPPED_KEYS,
+CHILD_KEYS = (
+    *_WRAPPED_KEYS,
     "python_schema",
     "items_schema",
     "values_schema",
@@ -28,9 +28,6 @@ _VALUE_KEYS = (
     "steps",
     "fields",
     "arguments_schema",
-)
-CHILD_KEYS = (
-    *_VALUE_KEYS,
     "keys_schema",
     "extras_schema",
     "extras_keys_schema",
@@ -51,22 +48,15 @@ def is_node(value: object) -> bool:
 
 def validation_nodes(start: Schema, definitions: Mapping[str, Schema]) -> Iterator[Schema]:
     """Yield ``start`` and each node that its validation may use."""
-
-    def children(node: Schema) -> list[object]:
-        return [*map(node.get, CHILD_KEYS), resolve(node, definitions)]
-
-    return _walk(start, children, skip=lambda node: False)
+    return _walk(start, lambda node: [*map(node.get, CHILD_KEYS), resolve(node, definitions)], lambda node: False)
 
 
 def value_nodes(start: Schema, definitions: Mapping[str, Schema], skip: Callable[[Schema], bool]) -> Iterator[Schema]:
-    """Yield ``start`` and the nodes for all nested values, including nodes found only in a serialization schema.
-
-    Nodes that match ``skip`` are omitted along with their children. References that aren't defined yet aren't followed.
-    """
+    """Like ``validation_nodes``, but also follow serialization schemas, and omit the subtrees that match ``skip``."""
 
     def children(node: Schema) -> list[object]:
         target = definitions.get(node.get("schema_ref", ""))
-        return [*map(node.get, _VALUE_KEYS), target, serializer_of(node).get("schema")]
+        return [*map(node.get, CHILD_KEYS), node.get("computed_fields"), target, serializer_of(node).get("schema")]
 
     return _walk(start, children, skip)
 
@@ -92,25 +82,36 @@ def _walk(
             stack += value
 
 
-def class_nodes(core_schema: object) -> Iterator[Schema]:
-    """Yield every class node. All keys are searched, so classes inside unknown kinds of node are found too."""
-    stack: list[Any] = [core_schema]
-    while stack:
-        value = stack.pop()
-        if isinstance(value, dict):
-            if value.get("type") in CLASS_KINDS and isinstance(value.get("cls"), type):
-                yield value
-            stack += value.values()
-        elif isinstance(value, list | tuple):
-            stack += value
-
-
 def union_members(union: Schema) -> list[Schema]:
     """Return the members of a plain or tagged union, without their labels or tags."""
     choices = union["choices"]
     if isinstance(choices, dict):
         return list(choices.values())
     return [each[0] if isinstance(each, tuple) else each for each in choices]
+
+
+def wrapped_by(node: Schema) -> list[Schema]:
+    """Return the members of a union, or the node inside a wrapper such as a validator, a default or a class."""
+    match node["type"]:
+        case "union" | "tagged-union":
+            return [each for each in union_members(node) if isinstance(each, dict)]
+        case "chain":
+            return [node["steps"][-1]]
+        case "any" | "function-plain" if "schema" in serializer_of(node):
+            # With SkipValidation or a PlainValidator, only the serialization schema has the type.
+            return [node["serialization"]["schema"]]
+        case "call":
+            return [node["arguments_schema"]]
+    return [node[key] for key in _WRAPPED_KEYS if key in node]
+
+
+def items_of(array: Schema) -> list[Schema]:
+    """Return the node for each position of an array. The last one applies to all remaining items."""
+    # The schema of a NamedTuple depends on the version of Pydantic.
+    if array["type"] in ("named-tuple", "arguments"):
+        return [each["schema"] for each in array.get("fields") or array.get("arguments_schema", ())]
+    items = array.get("items_schema", [])
+    return items if isinstance(items, list) else [items]
 
 
 # References
@@ -127,25 +128,6 @@ def resolve(node: Schema, definitions: Mapping[str, Schema]) -> Schema:
 
 
 # Fields
-
-
-class Field(NamedTuple):
-    """A field of a model, dataclass or ``TypedDict``. ``owner`` is the name of that class."""
-
-    owner: str
-    name: str
-    alias: str
-    """The field's serialization alias, or its name if it has no alias."""
-    writes_alias: bool
-    names_read: list[object]
-    excluded: bool
-
-
-def fields_in(core_schema: object) -> list[Field]:
-    """Return the fields of every class in the schema, at any depth."""
-    return [
-        field_of(node, name, each) for node in class_nodes(core_schema) for name, each in fields_by_name(node).items()
-    ]
 
 
 def fields_node_of(node: Schema) -> Schema | None:
@@ -165,18 +147,6 @@ def fields_by_name(node: Schema) -> dict[str, Schema]:
     return fields if isinstance(fields, dict) else {each["name"]: each for each in fields}
 
 
-def field_of(owner: Schema, name: str, field: Schema) -> Field:
-    paths = validation_paths(name, field, owner.get("config", {}))
-    return Field(
-        owner=owner.get("cls", dict).__name__,
-        name=name,
-        alias=field.get("serialization_alias") or name,
-        writes_alias=writes_aliases(owner),
-        names_read=[path[0] for path in paths if len(path) == 1],
-        excluded=bool(field.get("serialization_exclude")),
-    )
-
-
 def validation_paths(name: str, field: Schema, config: Schema) -> list[list[Any]]:
     """Return the input paths from which a field may be read."""
     alias = field.get("validation_alias")
@@ -191,6 +161,11 @@ def alias_paths(alias: str | list[Any]) -> list[list[Any]]:
     if isinstance(alias, str):
         return [[alias]]
     return alias if isinstance(alias[0], list) else [alias]
+
+
+def is_required(field: Schema) -> bool:
+    has_default = field["schema"]["type"] == "default"
+    return not has_default and field.get("required") is not False and field.get("init") is not False
 
 
 def extra_behavior(fields_node: Schema, config: Schema) -> str:
@@ -217,16 +192,10 @@ def has_custom_serializer(node: Schema) -> bool:
     Pydantic's own serializer functions, such as the one for ``Sequence``, don't count because they preserve structure.
     """
     function = serializer_of(node).get("function")
-    return function is not None and not _is_from_pydantic(getattr(function, "func", function))
+    return function is not None and not is_from_library(getattr(function, "func", function))
 
 
-def may_have_custom_serializer(node: Schema) -> bool:
-    """Like ``has_custom_serializer``, but also true for a Pydantic function that is wrapped in a ``partial``."""
-    serializer = serializer_of(node)
-    is_function = serializer.get("type") in ("function-plain", "function-wrap")
-    return is_function and not _is_from_pydantic(serializer["function"])
-
-
-def _is_from_pydantic(function: object) -> bool:
+def is_from_library(function: object) -> bool:
+    """Return whether the function belongs to Pydantic or SQLModel, and not to the application."""
     module = getattr(function, "__module__", None) or ""
-    return module.startswith("pydantic.")
+    return module.startswith(("pydantic.", "sqlmodel."))

@@ -11,18 +11,17 @@ from typing import TYPE_CHECKING, Annotated, Any, Union
 
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.events.pydantic_models import is_model_class
-from zzol_relay.typed.core_schema import fields_in
 from zzol_relay.typed.inputs import InputReader, InvalidInput
 from zzol_relay.typed.model_rules import check_validates
-from zzol_relay.typed.pruning import without_forbidden_keys
 from zzol_relay.typed.shapes import Shapes
+from zzol_relay.typed.unknown_keys import without_keys
 
 if TYPE_CHECKING:
-    from pydantic_core import ErrorDetails
+    from pydantic_core import ErrorDetails, ValidationError
 
 _MIN_PYDANTIC_VERSION = (2, 12)
 """The first Pydantic version that accepts ``extra="ignore"`` as an argument to a validation call."""
-UNKNOWN_KEY_ERRORS = ("extra_forbidden", "unexpected_keyword_argument")
+_UNKNOWN_KEY_ERRORS = ("extra_forbidden", "unexpected_keyword_argument")
 """The error types that models and dataclasses, respectively, report for unknown keys with ``extra="forbid"``."""
 _MAX_PROBLEMS = 3
 _MAX_PROBLEM_LENGTH = 150
@@ -56,27 +55,31 @@ class DataType:
         _require_pydantic(where)
         from pydantic import PydanticUndefinedAnnotation, TypeAdapter, ValidationError
 
-        self._invalid = ValidationError
+        self.validation_error = ValidationError
         self.adapter: TypeAdapter[Any] = TypeAdapter(annotation)
         try:
             # Resolve forward references now, so that an incomplete model fails here instead of on its first event.
             self.adapter.rebuild()
         except PydanticUndefinedAnnotation as error:
             raise ConfigurationError(f"{where}: define {error.name} first, because {self.name} uses it") from None
-        check_validates(self.adapter.core_schema, where)
-        self.fields = fields_in(self.adapter.core_schema)
-        self.shapes = Shapes(self.adapter.core_schema, annotation)
-        self._names = {each.__name__ for each in self.members}
-        self._names |= {name for field in self.fields for name in (field.owner, field.name, field.alias)}
+        self.shapes = Shapes(self.adapter.core_schema)
+        records = self.shapes.records
+        check_validates(records, where)
+        self._keys = {key for record in records for keys in record.keys.values() for key in keys}
+        self._names = {name for each in records for name in (each.cls.__name__, *each.fields, *each.sent.values())}
 
     def read(self, text: bytes) -> Any:
         """Parse an event's data. Raise ``InvalidEventError``, naming fields but never values, if it is invalid."""
         try:
             return self._validate(text)
-        except self._invalid as error:
-            problems = [self._without_values(each) for each in error.errors(include_input=False)]
+        except self.validation_error as error:
+            refusal = self.misfit(error)
         # Raise outside the except block to avoid chaining Pydantic's exception, which contains the values.
-        raise self._validation_error(problems)
+        raise refusal
+
+    def misfit(self, error: ValidationError) -> InvalidEventError:
+        """Convert Pydantic's error into one that names fields but never values."""
+        return self._error([self._without_values(each) for each in error.errors(include_input=False)])
 
     @functools.cached_property
     def read_input(self) -> Callable[[bytes], Any]:
@@ -90,18 +93,22 @@ class DataType:
     def _read_input(self, reader: InputReader, text: bytes) -> Any:
         result = reader.read(text)
         if type(result) is InvalidInput:
-            raise self._validation_error([_problem(each.path, each.message) for each in result.problems])
+            raise self._error([_problem(each.path, each.message) for each in result.problems])
         return result
 
     def _validate(self, text: bytes) -> Any:
         try:
             return self.adapter.validate_json(text)
-        except self._invalid as error:
-            if all(each["type"] not in UNKNOWN_KEY_ERRORS for each in error.errors(include_input=False)):
+        except self.validation_error as error:
+            problems = error.errors(include_input=False)
+            unknown = [each["loc"] for each in problems if each["type"] in _UNKNOWN_KEY_ERRORS]
+            if not unknown:
                 raise
-        # Retry without the unknown keys, because a newer release of the application may have added a field.
-        with suppress(self._invalid):
-            return self.adapter.validate_json(without_forbidden_keys(self.shapes, text))
+        # Retry without the unknown keys, because a newer release of the application may have added a field. In a union,
+        # one member's unknown key may be another member's field.
+        kept = self._keys if "union" in self.shapes.kinds else ()
+        with suppress(ValueError):
+            return self.adapter.validate_json(without_keys(text, unknown, kept))
         # As a last resort, ignore unknown keys everywhere. This also covers a model that a validator chooses at
         # runtime, but models with extra="allow" lose their extra fields.
         return self.adapter.validate_json(text, extra="ignore")
@@ -115,7 +122,7 @@ class DataType:
         may_quote_data = is_from_application or "error" in context or "tag" in context
         return _problem(path, f"is invalid ({problem['type']})" if may_quote_data else problem["msg"])
 
-    def _validation_error(self, problems: list[str]) -> InvalidEventError:
+    def _error(self, problems: list[str]) -> InvalidEventError:
         listed_problems = [each[:_MAX_PROBLEM_LENGTH] for each in problems[:_MAX_PROBLEMS]]
         if len(problems) > _MAX_PROBLEMS:
             listed_problems.append(f"and {len(problems) - _MAX_PROBLEMS} more")
@@ -127,11 +134,10 @@ def _problem(path: tuple[int | str, ...], message: str) -> str:
 
 
 def _require_pydantic(where: str) -> None:
-    try:
+    is_usable = False
+    with suppress(ImportError):
         from pydantic import VERSION
-    except ImportError:
-        is_usable = False
-    else:
+
         is_usable = tuple(map(int, VERSION.split(".")[:2])) >= _MIN_PYDANTIC_VERSION
     if not is_usable:
         raise ConfigurationError(

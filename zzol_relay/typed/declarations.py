@@ -10,14 +10,14 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from zzol_relay.base.config.parsing.values import suggestion
-from zzol_relay.base.errors import ConfigurationError, InvalidEventError
+from zzol_relay.base.errors import ConfigurationError, InvalidEventError, PayloadTooLargeError
+from zzol_relay.base.events.data import encode_data
 from zzol_relay.base.events.event import MAX_TYPE, Event, validate_name
 from zzol_relay.typed.data_type import DataType
-from zzol_relay.typed.model_rules import check_aliases
+from zzol_relay.typed.model_rules import check_aliases, check_hidden_fields
 from zzol_relay.typed.private_names import check_private_field
-from zzol_relay.typed.writing import TypeWriter
+from zzol_relay.typed.writing import write
 
-_DEFAULT_MAX_PAYLOAD_BYTES = 256 * 1024
 _BUILTIN_TYPES = ("join", "leave")
 """Built-in event types that hubs emit for ``Rules.record_joins``. Consumers can use them with no declaration or hub."""
 
@@ -25,11 +25,9 @@ _BUILTIN_TYPES = ("join", "leave")
 class EventTypes:
     """One relay's declarations. The registry holds no connections, so it remains usable after a fork."""
 
-    def __init__(self, max_payload_bytes: int = _DEFAULT_MAX_PAYLOAD_BYTES) -> None:
-        self._max_payload_bytes = max_payload_bytes
+    def __init__(self) -> None:
         self.events: dict[str, dict[str, DataType]] = {}
         """The declared events, by stream and type."""
-        self._writers: dict[str, dict[str, TypeWriter]] = {}
         self.inputs: dict[str, list[DataType]] = {}
         """The declared inputs, by stream. Several hubs may serve a stream."""
         self.forwarded: dict[str, dict[str, list[DataType]]] = {}
@@ -39,13 +37,6 @@ class EventTypes:
 
     def declare(self, stream: str, models: Mapping[str, Any]) -> None:
         """Register the model of each event type of a stream. Implements ``Relay.declare``."""
-        is_new = stream not in self.events
-        self._declare(stream, models)
-        if is_new:
-            for writer in self._writers[stream].values():
-                writer.warn_of_model()
-
-    def _declare(self, stream: str, models: Mapping[str, Any]) -> None:
         if not models:
             raise ConfigurationError(f"name the types of the stream, as in declare({stream!r}, rolled=Rolled)")
         if stream in self.events:
@@ -55,38 +46,23 @@ class EventTypes:
             raise ConfigurationError(f"the types of {stream!r} are declared already; declare all of them in one call")
         if stream in self._first_readers:
             raise ConfigurationError(f"declare the types of {stream!r} before {self._first_readers[stream]}")
-        types = {name: _event_type(stream, name, model) for name, model in models.items()}
-        self._writers[stream] = {
-            name: TypeWriter(stream, name, each, self._max_payload_bytes) for name, each in types.items()
-        }
-        self.events[stream] = types
-
-    def adopt(self, stream: str, other: EventTypes) -> None:
-        """Copy a stream's declaration from ``other``. The registries share writers, so warnings aren't logged twice."""
-        self._declare(stream, other.models_of(stream))
-        self._writers[stream] = other._writers[stream]
-        # Django declares types without a relay, so ``other`` doesn't know the configured payload limit.
-        for writer in self._writers[stream].values():
-            writer.max_bytes = self._max_payload_bytes
+        self.events[stream] = {name: _event_type(stream, name, model) for name, model in models.items()}
 
     def models_of(self, stream: str) -> dict[str, Any]:
         """Return the stream's models as they were passed to ``declare``."""
         return {name: each.annotation for name, each in self.events[stream].items()}
 
-    def check(self, event: Event, data: bytes) -> bytes:
-        """Validate an outgoing event, and return its JSON, pruned and with rows converted. This is a ``DataCheck``."""
-        if not self.events:
-            return data
-        writers = self._writers.get(event.stream)
-        if writers is None:
-            return data
-        if event.type not in writers:
+    def check(self, event: Event, data: object, limit: int) -> bytes:
+        """Return the JSON for an outgoing event, written by its declared type if any. This is a ``DataCheck``."""
+        types = self.events.get(event.stream) if self.events else None
+        if types is None:
+            return encode_data(data, limit)
+        if event.type not in types:
             raise InvalidEventError("type", self._undeclared(event.stream, event.type))
-        return writers[event.type].write(event.data, data)
-
-    def decoded(self, event: Event, pruned: bytes) -> Any:
-        """Decode the result of ``check`` into data that passes ``check`` again, as Django checks each event twice."""
-        return self._writers[event.stream][event.type].decoded(pruned)
+        text = write(types[event.type], data)
+        if len(text) > limit:
+            raise PayloadTooLargeError(len(text), limit)
+        return text
 
     def check_consumer(self, name: str, stream: str, types: Collection[str] | None) -> None:
         """Raise ``ConfigurationError`` if a consumer or webhook subscribes to an undeclared event type."""
@@ -143,7 +119,7 @@ class EventTypes:
                 )
             return declared
         if declared is None:
-            check_aliases(input_type.fields, where)
+            check_aliases(input_type.shapes.records, where)
             _add_once(self.forwarded.setdefault(stream, {}).setdefault(event_type, []), input_type)
         elif not set(input_type.members) <= set(declared.members):
             raise ConfigurationError(
@@ -164,7 +140,8 @@ def _event_type(stream: str, name: str, model: Any) -> DataType:
         raise ConfigurationError(f"the types of {stream!r}: {error.reason}") from None
     where = f"the type {name!r} of {stream!r}"
     data_type = DataType(model, where)
-    check_aliases(data_type.fields, where)
+    check_aliases(data_type.shapes.records, where)
+    check_hidden_fields(data_type.shapes.records, where)
     return data_type
 
 

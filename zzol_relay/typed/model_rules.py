@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.pydantic_models import is_model_class
-from zzol_relay.typed.core_schema import Field, class_nodes
+from zzol_relay.typed.core_schema import is_required, writes_aliases
+from zzol_relay.typed.shapes import Record
 
 
-def check_validates(core_schema: object, where: str) -> None:
-    for node in class_nodes(core_schema):
-        model = node["cls"]
+def check_validates(records: Sequence[Record], where: str) -> None:
+    for model in (each.cls for each in records):
         if is_model_class(model) and model.model_config.get("table"):
             raise ConfigurationError(
                 f"{where}: {model.__name__} is a table of SQLModel, which checks no data;"
@@ -19,22 +19,39 @@ def check_validates(core_schema: object, where: str) -> None:
             )
 
 
-def check_aliases(fields: Sequence[Field], where: str) -> None:
+def check_hidden_fields(records: Sequence[Record], where: str) -> None:
+    """Raise ``ConfigurationError`` for a hidden field that readers would miss, or that Pydantic would send."""
+    for record in records:
+        for name, field in record.fields.items():
+            subject = f"{where}: {record.cls.__name__}.{name}"
+            if name not in record.sent:
+                if is_required(field):
+                    raise ConfigurationError(
+                        f"{subject} is excluded, so consumers couldn't read the event; give it a default"
+                    )
+            elif name.startswith("_") and record.node["type"] == "dataclass":
+                raise ConfigurationError(
+                    f"{subject} looks private, but Pydantic would send it; annotate it with Field(exclude=True) and"
+                    " give it a default, or rename it"
+                )
+
+
+def check_aliases(records: Sequence[Record], where: str) -> None:
     """Raise ``ConfigurationError`` unless each field is written and read under the same JSON key.
 
     By default, ``top: int = Field(0, alias="topScore")`` is written as ``top`` but read as ``topScore``. The event
     would pass validation, yet every consumer would get 0.
     """
-    for field in fields:
-        if field.excluded:
-            continue
-        if field.alias != field.name and not field.writes_alias:
-            raise ConfigurationError(
-                f"{where}: {field.owner}.{field.name} has the alias {field.alias!r}, but is written as {field.name!r};"
-                " set serialize_by_alias=True in its config"
-            )
-        if field.alias not in field.names_read:
-            raise ConfigurationError(
-                f"{where}: {field.owner}.{field.name} is written as {field.alias!r}, but is not read by that name;"
-                " give it one alias for both"
-            )
+    for record in records:
+        computed = {name: field.get("alias") or name for name, field in record.computed.items()}
+        for name, alias in (record.sent | computed).items():
+            subject = f"{where}: {record.cls.__name__}.{name}"
+            if alias != name and not writes_aliases(record.node):
+                raise ConfigurationError(
+                    f"{subject} has the alias {alias!r}, but is written as {name!r};"
+                    " set serialize_by_alias=True in its config"
+                )
+            if name in record.keys and alias not in record.keys[name]:
+                raise ConfigurationError(
+                    f"{subject} is written as {alias!r}, but is not read by that name; give it one alias for both"
+                )

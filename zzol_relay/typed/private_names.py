@@ -10,9 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from zzol_relay.base.config.parsing.field_names import Likeness, likeness
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.typed.core_schema import Field
 from zzol_relay.typed.data_type import DataType
-from zzol_relay.typed.objects import forms_of
 from zzol_relay.typed.shapes import Record
 from zzol_relay.typed.written_keys import WrittenKey, written_keys
 
@@ -24,8 +22,8 @@ class MissedFieldError(ConfigurationError):
 def check_private_field(stream: str, types: Mapping[str, DataType], private: str) -> str | None:
     """Raise ``ConfigurationError`` if the private field would definitely leak, or return a warning if it might."""
     for name, data_type in types.items():
-        _check_private_name(data_type.fields, private, f"the type {name!r} of {stream!r}")
-    keys = {name: written_keys(each.adapter.core_schema, private) for name, each in types.items()}
+        _check_private_name(data_type.shapes.records, private, f"the type {name!r} of {stream!r}")
+    keys = {name: written_keys(each.shapes, private) for name, each in types.items()}
     is_at_top = any(key.path == (private,) for of_type in keys.values() for key in of_type)
     # A custom serializer may write the field even though no model declares it.
     may_be_at_top = any(key.is_at_top and not key.is_certain for of_type in keys.values() for key in of_type)
@@ -49,20 +47,20 @@ def check_private_field(stream: str, types: Mapping[str, DataType], private: str
 
 def warning_may_clear(types: Mapping[str, DataType], private: str) -> bool:
     """Return whether no type declares the field at its top level. If so, the warning clears once data contains it."""
-    keys = [written_keys(each.adapter.core_schema, private) for each in types.values()]
+    keys = [written_keys(each.shapes, private) for each in types.values()]
     return not any(key.path == (private,) for of_type in keys for key in of_type)
 
 
 def other_keys(data_type: DataType, private: str) -> list[str]:
     """Return the other top-level keys that the type accepts for the private field, such as its Python name.
 
-    Rows and dicts keep their own keys, so an event may have the field under one of these. A key that the type writes
-    for another field is public.
+    Releases before 2.0 kept the keys of rows and dicts, so a stored event may have the field under one of these. A key
+    that the type writes for another field is public.
     """
-    records = [each for each in forms_of([data_type.shapes.root]) if isinstance(each, Record)]
-    slots = [(key, slot) for record in records for key, slot in record.slots.items() if key not in record.excluded]
-    written = {slot.written_as for _, slot in slots}
-    return sorted({key for key, slot in slots if slot.written_as == private} - written)
+    records = [each for each in data_type.shapes.root.of_input.records if not each.is_root]
+    sent = [(alias, record.keys[name]) for record in records for name, alias in record.sent.items()]
+    written = {alias for alias, _ in sent}
+    return sorted({key for alias, keys in sent if alias == private for key in keys} - written)
 
 
 def _suspects(keys: Sequence[WrittenKey], private: str) -> list[WrittenKey]:
@@ -91,14 +89,14 @@ def _fix(key: WrittenKey, private: str) -> str:
     return rename if key.is_at_top else f"{rename}, and {move}"
 
 
-def _check_private_name(fields: Sequence[Field], private: str, where: str) -> None:
+def _check_private_name(records: Sequence[Record], private: str, where: str) -> None:
     """Require that ``per_user`` names the JSON key. With any other name, every client would get the whole field."""
-    written = [field for field in fields if not field.excluded]
-    if any(field.alias == private for field in written):
+    if any(private in record.sent.values() for record in records):
         return
-    for field in written:
-        if private == field.name or private in field.names_read:
-            raise ConfigurationError(
-                f"{where}: {field.owner}.{field.name} is written as {field.alias!r}, so per_user={private!r} would not"
-                f" hide it; set per_user={field.alias!r}"
-            )
+    for record in records:
+        for name, alias in record.sent.items():
+            if private == name or private in record.keys[name]:
+                raise ConfigurationError(
+                    f"{where}: {record.cls.__name__}.{name} is written as {alias!r}, so per_user={private!r} would not"
+                    f" hide it; set per_user={alias!r}"
+                )

@@ -1,118 +1,119 @@
-"""Finds the rows in an event's data, each with its JSON and the class that is declared at its position.
+"""Read a row's attributes into a dict that its declared class can validate.
 
-A row is an object that its declared class has not validated: an ORM object, another model or a dataclass.
+Pydantic's ``from_attributes`` isn't enough. It accepts a table that inherits from the declared class without validating
+it, and it passes the row itself to validators, which expect the dict that they get in a consumer.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any, NamedTuple
+import dataclasses
+import functools
+from collections.abc import Iterable, Sequence
+from enum import Enum
+from typing import Any
 
-import msgspec
-from msgspec import Raw
+from zzol_relay.base.events.pydantic_models import is_model
+from zzol_relay.base.events.unencodable import unencodable
+from zzol_relay.typed.core_schema import is_required
+from zzol_relay.typed.row_masks import check_masks, own_record
+from zzol_relay.typed.shapes import Record
 
-from zzol_relay.typed.objects import (
-    COLLECTIONS,
-    field_value,
-    is_mapped,
-    is_object,
-    is_root_model,
-    matches_in,
-    stored_value,
-)
-from zzol_relay.typed.pruning import member_of, values_like
-from zzol_relay.typed.shapes import Entries, Items, Record, Serialized, Shape
-
-_DECODERS: dict[int, Callable[[Raw], Any]] = {
-    ord("{"): msgspec.json.Decoder(dict[str, Raw]).decode,
-    ord("["): msgspec.json.Decoder(list[Raw]).decode,
-}
+_MISSING = object()
 
 
-class Node(NamedTuple):
-    """A value in the data, with its declared shape and its JSON. ``value`` is None where it is not known."""
-
-    shape: Shape | None
-    value: Any
-    text: Raw
+def is_mapped(value: object) -> bool:
+    """Return whether SQLAlchemy maps the value's class. Such a class runs no validators."""
+    return "_sa_instance_state" in getattr(value, "__dict__", ())
 
 
-def is_row(record: Record, value: object) -> bool:
-    # SQLModel tables run no validators, so they count as rows even if they inherit from the declared class.
-    return is_mapped(value) or (is_object(value) and record.cls not in type(value).__mro__)
+def is_object(value: object) -> bool:
+    """Return whether the value is a model, a dataclass or an ORM object."""
+    is_dataclass = dataclasses.is_dataclass(value) and not isinstance(value, type | Enum)
+    return is_dataclass or is_model(value) or is_mapped(value)
 
 
-def has_rows(shape: Shape | None, data: object) -> bool:
-    return any(is_row(each.record, each.value) for each in matches_in(shape, data))
+def has_attributes(value: object) -> bool:
+    """Return whether any other value can serve as a row, as a Django model or a named tuple can."""
+    if isinstance(value, tuple) or hasattr(value, "_mapping"):
+        return hasattr(value, "_fields")
+    return hasattr(value, "__dict__") and not isinstance(value, Iterable | Enum | type)
 
 
-def split(text: Raw) -> Any:
-    """Decode one level of JSON into a dict or list of ``Raw`` values. Return None for a scalar."""
-    decode = _DECODERS.get(memoryview(text)[0])
-    return decode(text) if decode else None
+def candidates(row: object, records: Sequence[Record]) -> list[Record]:
+    """Return the members of a union that may accept the row. Only their fields are read, and their masks checked."""
+    records = [each for each in records if not each.is_root]
+    if len(records) == 1:
+        return records
+    return [each for each in records if each.reads_raw_input or _may_fit(row, each)] or records
 
 
-def joined(parts: object) -> Raw:
-    return Raw(msgspec.json.encode(parts))
+def read_row(row: Any, record: Record) -> dict[str, Any]:
+    """Return the row's values by the keys that the declared class reads. This may load them from the database."""
+    values = {}
+    if record.reads_raw_input:
+        if record.allows_extra:
+            raise unencodable(
+                f'{record.cls.__name__} has extra="allow" and a validator that gets all columns of a row, so it would'
+                " send them all; pass a dict of the columns to send"
+            )
+        # A validator may build a field from undeclared columns, or decide by them whether to mask one.
+        values = {name: getattr(row, name) for name in _columns(row) if name not in record.reserved}
+    for key, attribute in _checked_attributes(row.__class__, record):
+        if key not in values and (value := _attribute(row, attribute)) is not _MISSING:
+            values[key] = value
+    return values
 
 
-def resolved(node: Node, *, stops_at_serializer: bool = False) -> Node:
-    """Unwrap root models, references, unions and serializers."""
-    value = node.value
-    while is_root_model(value):
-        value = value.root
-    shape = member_of(node.shape, value, node.text)
-    while isinstance(shape, Serialized) and not stops_at_serializer:
-        shape = member_of(shape.inner, value, node.text)
-    return Node(shape, value, node.text)
+@functools.lru_cache(maxsize=1024)
+def _checked_attributes(cls: type, record: Record) -> list[tuple[str, str]]:
+    """Return pairs of an input key and an attribute to read it from. The cache makes this one check for each pair."""
+    pairs = []
+    for name, keys in record.keys.items():
+        for attribute in _attribute_names(cls, record, name):
+            check_masks(cls, record, {name: attribute})
+            pairs += [(key, attribute) for key in keys[:1]]
+    return pairs
 
 
-def shape_at(shape: Shape | None, key: str | int) -> Shape | None:
-    match shape, key:
-        case Record() as record, str(name):
-            return record.slots[name].shape if name in record.slots else record.extra_values
-        case Entries() as entries, str():
-            return entries.values
-        case Items() as items, int(index):
-            return items.shapes[min(index, len(items.shapes) - 1)]
-    return None
+def _attribute_names(cls: type, record: Record, name: str) -> list[str]:
+    """Return the attributes that may hold a field: its aliases, its name, or a field with the same alias."""
+    names = [*record.keys[name], name]
+    own = own_record(cls)
+    if own is None:
+        return list(dict.fromkeys(names))
+    aliased = [other for other, field in own.fields.items() if field.get("serialization_alias") in record.keys[name]]
+    names = list(dict.fromkeys(names + aliased))
+    return [each for each in names if each in own.fields][:1] or names
 
 
-def children(node: Node, parts: Any) -> Iterator[tuple[Any, Node]]:
-    """Yield ``(key or index, child node)`` pairs. ``node`` must be resolved, and ``parts`` is its ``split`` JSON."""
-    shape = node.shape
-    value = node.value
-    keys: list[Any] = list(parts if isinstance(parts, dict) else range(len(parts)))
-    values: list[Any] = []
-    if isinstance(parts, list):
-        values = list(value) if isinstance(value, COLLECTIONS) else []
-    elif isinstance(shape, Record):
-        values = [
-            field_value(shape, value, key) if key in shape.slots else stored_value(value, key, key) for key in keys
-        ]
-    elif isinstance(value, Mapping):
-        values = list(values_like(value, parts))
-    if len(values) != len(keys):
-        values = [None] * len(keys)
-    for key, each in zip(keys, values, strict=True):
-        yield key, Node(shape_at(shape, key), each, parts[key])
+def _attribute(row: object, name: str) -> Any:
+    try:
+        return getattr(row, name)
+    except AttributeError:
+        # A broken property must not pass for a missing one, because the field's default may turn a mask off.
+        if isinstance(getattr(type(row), name, None), property | functools.cached_property):
+            raise
+        return _MISSING
 
 
-def replace_rows(node: Node, replace: Callable[[Record, Node], Raw], in_model: bool = False) -> Raw:
-    """Return the node's JSON with each outermost row rewritten by ``replace``.
+def _may_fit(row: object, record: Record) -> bool:
+    for name, field in record.fields.items():
+        attributes = _attribute_names(type(row), record, name)
+        present = [each for each in attributes if hasattr(type(row), each) or hasattr(row, each)]
+        if not present and is_required(field):
+            return False
+        schema = field["schema"]["schema"] if field["schema"]["type"] == "default" else field["schema"]
+        if present and schema["type"] == "literal" and getattr(row, present[0]) not in schema["expected"]:
+            return False
+    return True
 
-    The output of a model's serializers is left unchanged, because they may have moved the rows.
-    """
-    if node.shape is None or node.value is None or (parts := split(node.text)) is None:
-        return node.text
-    in_model = in_model or is_root_model(node.value)
-    node = resolved(node, stops_at_serializer=in_model)
-    if isinstance(node.shape, Record) and isinstance(parts, dict):
-        if is_row(node.shape, node.value):
-            return replace(node.shape, node)
-        in_model = in_model or is_object(node.value)
-        if in_model and node.shape.has_serializer:
-            return node.text
-    for key, child in children(node, parts):
-        parts[key] = replace_rows(child, replace, in_model)
-    return joined(parts)
+
+def _columns(row: Any) -> list[str]:
+    names: Iterable[str]
+    if is_mapped(row):
+        names = type(row).__mapper__.column_attrs.keys()
+    elif dataclasses.is_dataclass(row):
+        names = [each.name for each in dataclasses.fields(row)]
+    else:
+        names = getattr(row, "_fields", None) or vars(row)
+    return [name for name in names if not name.startswith("_")]

@@ -81,5 +81,5 @@ def test_undeclared_fields_are_removed_behind_integer_keys():
     types = EventTypes()
     types.declare("room", {"dealt": Table})
     data = {"seats": {2: Row(name="ann", cards=["ace"]), 1: {"name": "bob"}}}
-    sent = types.check(Event("room:A", "dealt", data), encode_data(data, 1000))
+    sent = types.check(Event("room:A", "dealt", data), data, 1000)
     assert sent == b'{"seats":{"2":{"name":"ann"},"1":{"name":"bob"}}}'

@@ -13,7 +13,8 @@ import msgspec
 
 from zzol_relay.base.errors import InvalidEventError
 from zzol_relay.base.events.client_info import ClientInfo
-from zzol_relay.base.events.data import check_json, encode_like_event_data
+from zzol_relay.base.events.client_json import encode_for_client
+from zzol_relay.base.events.data import check_json
 
 Fields = tuple[str | bytes, ...]
 """A flat tuple of alternating field names and values."""
@@ -60,9 +61,9 @@ def sender_fields(sender: ClientInfo) -> Fields:
         if sender.user:
             fields += ("senderuser", sender.user.encode())
         if sender.conn_info is not None:
-            fields += ("senderconninfo", msgspec.json.encode(sender.conn_info, enc_hook=encode_like_event_data))
+            fields += ("senderconninfo", encode_for_client(sender.conn_info))
         if sender.chan_info is not None:
-            fields += ("senderchaninfo", msgspec.json.encode(sender.chan_info, enc_hook=encode_like_event_data))
+            fields += ("senderchaninfo", encode_for_client(sender.chan_info))
     except (TypeError, ValueError, RecursionError, msgspec.EncodeError) as error:
         raise InvalidEventError("sender", f"not JSON: {error}") from None
     return fields

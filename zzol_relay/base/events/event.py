@@ -151,8 +151,8 @@ class Event:
 # Lets a subclass set a field with a class attribute, such as ``schema_version = 2``.
 keep_class_values(Event)
 
-DataCheck = Callable[[Event, bytes], bytes]
-"""A hook that takes an event and its JSON payload, and returns the JSON to write or raises ``InvalidEventError``."""
+DataCheck = Callable[[Event, object, int], bytes]
+"""A hook that takes an event, its data and a size limit, and returns the JSON to write or raises ``EventError``."""
 
 
 def event_of(

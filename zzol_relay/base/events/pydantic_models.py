@@ -35,21 +35,20 @@ def encode_model(value: object) -> object:
     return dump_model(value)
 
 
-def dump_model(model: Any, **options: Any) -> object:
+def dump_model(model: Any) -> object:
     """Return ``model_dump(mode="json")``, but raise ``InvalidEventError`` if it would silently lose information."""
     try:
         # Disable Pydantic's warnings, which would leak field values into logs.
-        written = model.model_dump(mode="json", warnings=False, **options)
+        written = model.model_dump(mode="json", warnings=False)
     except (ValueError, TypeError) as error:
         raise unencodable(f"the model {type(model).__name__} is not JSON: {error}") from None
     try:
-        original = model.model_dump(warnings=False, **options)
+        original = model.model_dump(warnings=False)
     except (ValueError, TypeError):
         # A set of models can only be dumped in JSON mode, because the dumped dicts aren't hashable.
         original = written
-    _check(original, written)
-    # A caller that selects columns with "include" is responsible for checking that they are loaded.
-    if "sqlmodel" in sys.modules and "include" not in options:
+    check_dump(original, written)
+    if "sqlmodel" in sys.modules:
         _check_loaded(model)
     return written
 
@@ -66,16 +65,16 @@ def names_set_in(model: Any) -> set[str]:
     return names
 
 
-def _check(original: Any, written: object) -> None:
+def check_dump(original: Any, written: object) -> None:
     """Reject naive datetimes and non-finite floats, as in plain data, unless a custom serializer converted them."""
     if isinstance(written, dict):
         has_same_shape = isinstance(original, dict) and len(original) == len(written)
         for pair in zip((original if has_same_shape else written).values(), written.values(), strict=True):
-            _check(*pair)
+            check_dump(*pair)
     elif isinstance(written, list):
         has_same_shape = isinstance(original, _COLLECTIONS) and len(original) == len(written)
         for pair in zip(original if has_same_shape else written, written, strict=True):
-            _check(*pair)
+            check_dump(*pair)
     elif isinstance(written, str):
         if isinstance(original, datetime) and original.utcoffset() is None and written == original.isoformat():
             raise unencodable(f"the datetime {written} has no time zone")

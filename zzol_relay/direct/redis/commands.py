@@ -136,9 +136,10 @@ class DirectCommands:
         if isinstance(value, bytes | bytearray | memoryview):
             text, more = stored_form(bytes(value))
             value = JsonText(text)
-        data = encode_data(value, self._settings.max_payload_bytes)
-        if not forwarded:
-            data = self._check(event, data)
+        limit = self._settings.max_payload_bytes
+        data = encode_data(value, limit) if forwarded else self._check(event, value, limit)
+        if more and data != text:
+            raise InvalidEventError("data", "a declared type describes JSON, so its data can't be binary")
         if event.sender is not None:
             more += sender_fields(event.sender)
         if event.tags is not None:

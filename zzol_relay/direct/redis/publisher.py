@@ -19,6 +19,7 @@ from redis.exceptions import RedisError
 
 from zzol_relay.base.config.settings import Settings, Stream
 from zzol_relay.base.errors import BrokerUnavailableError, PublishUncertainError
+from zzol_relay.base.events.data import encode_data
 from zzol_relay.base.events.direct_fields import Fields
 from zzol_relay.base.events.event import DataCheck, Event
 from zzol_relay.base.redis.connections.cluster import Servers, cluster_url
@@ -51,7 +52,7 @@ class DirectPublisher:
         complete: Callable[[Event], Event],
         observe: Observer = lambda event: None,
         admit: Callable[[str], None] = lambda stream: None,
-        check: DataCheck = lambda event, data: data,
+        check: DataCheck = lambda event, data, limit: encode_data(data, limit),
     ) -> None:
         self._settings = settings
         self._observe = observe
@@ -161,7 +162,7 @@ class SyncDirectPublisher:
         complete: Callable[[Event], Event],
         observe: Observer = lambda event: None,
         admit: Callable[[str], None] = lambda stream: None,
-        check: DataCheck = lambda event, data: data,
+        check: DataCheck = lambda event, data, limit: encode_data(data, limit),
         *,
         stall_timeout: float = 0.0,
     ) -> None:

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from zzol_relay.base.events.client_info import ClientInfo
+from zzol_relay.base.events.client_json import encode_for_client
 from zzol_relay.base.events.data import encode_like_event_data
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.async_client import Command
@@ -270,7 +271,7 @@ def _fields_of(info: ClientInfo) -> dict[str, Any]:
     fields = msgspec.structs.asdict(info)
     for name in ("conn_info", "chan_info"):
         try:
-            fields[name] = msgspec.Raw(_encode(fields[name]))
+            fields[name] = msgspec.Raw(encode_for_client(fields[name]))
         except Exception as error:  # A model's serializer may raise anything.
             fields[name] = None
             _log.warning(

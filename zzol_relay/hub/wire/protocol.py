@@ -9,6 +9,7 @@ from typing import Annotated, Any, Protocol
 import msgspec
 from msgspec import Meta, Raw, Struct
 
+from zzol_relay.base.events.client_json import encode_for_client
 from zzol_relay.base.events.data import encode_like_event_data
 
 Reply = dict[str, Any]
@@ -168,6 +169,6 @@ def as_json(data: Any) -> bytes:
         data.decode()
         _check_json(data)
     else:
-        data = _encode(data)
+        data = encode_for_client(data)
     # Newlines delimit messages. Replacing them is safe, because valid JSON only contains them as whitespace.
     return bytes(data.replace(b"\n", b" "))
