@@ -9,7 +9,7 @@ from tests.support.outbox import KEY, column, execute, make_dead, record
 from tests.support.rows import add_published
 from tests.support.streams import statuses, values
 from tests.support.waiting import wait_until
-from zzol_relay import Relay, Settings, Stream
+from zzol_relay import ConfigurationError, Relay, Settings, Stream
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.deployment.sql.durable_streams import DurableStore
 from zzol_relay.base.deployment.sql.instances import InstanceStore
@@ -231,9 +231,11 @@ def test_the_cleanup_keeps_what_the_application_keeps(start, stored, make_worker
     assert make_worker().cleanup() == 0
     script = make_worker(retention="1h")
     assert process_of(script).cleanup.run_once(not_within=0.0) == 0, "as its job would"
-    assert "wants to keep" not in caplog.text
-    assert script.cleanup() == 3
-    assert "wants to keep" in caplog.text
+    with pytest.raises(ConfigurationError, match="--retention"):
+        script.cleanup()
+    with pytest.raises(ConfigurationError, match="dedup_window"):
+        script.cleanup(retention="1m")
+    assert run_cli("cleanup", "--retention", "1h", ZZOL_DATABASE_URL=database_url).out == "deleted 3\n"
 
 
 @pytest.mark.extended

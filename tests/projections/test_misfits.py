@@ -116,12 +116,11 @@ MaybeHistory = dataclasses.make_dataclass("MaybeHistory", [("bids", Annotated[Bi
 
 
 @pytest.mark.parametrize(("state", "make"), [(Bids, list), (History, History), (MaybeHistory | None, MaybeHistory)])
-async def test_a_large_collection_that_outgrows_its_limit_is_accepted_and_logged_once(state, make, process, caplog):
+async def test_a_large_collection_that_outgrows_its_limit_is_rejected(state, make, process, caplog):
     one = await process(state, lambda _, entry: (make([1] * entry.json()), "accepted"))
-    for length, logged in [(99, 0), (100, 0), (101, 1), (102, 1)]:
-        assert (await one.publish("auction:vase", "bids", length)).state == make([1] * length)
-        assert caplog.text.count("exceeds a max_length") == logged
-    assert "auction:vase" in caplog.text
+    for length, outcome in [(99, "accepted"), (100, "accepted"), (101, None), (102, None)]:
+        change = await one.publish("auction:vase", "bids", length)
+        assert (change.state, change.outcome) == (make([1] * min(length, 100)), outcome)
     assert "length <= 100" in caplog.text
 
 

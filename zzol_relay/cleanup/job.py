@@ -13,11 +13,14 @@ import msgspec
 
 from zzol_relay.base.background.jobs import DailyJob, DailyTrigger, Job
 from zzol_relay.base.background.liveness import LivenessTracker
-from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.config.parsing.times import Duration
+from zzol_relay.base.config.parsing.values import read
+from zzol_relay.base.config.settings import Settings, TableRetention
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import format_error
 from zzol_relay.base.database.leases import LeaseStore
 from zzol_relay.base.effective_settings.rules import RETENTIONS, EffectiveSettings, is_unset
+from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.part import Part
 from zzol_relay.base.redis.keys import stream_keys
@@ -96,17 +99,18 @@ class Cleanup(Part):
                 not_within = trigger.seconds_since_due(datetime.now(UTC)) if is_daily else 12 * _HOUR
             self.run_once(not_within=not_within)
 
-    def run_once(self, *, not_within: float, is_manual: bool = False) -> int | None:
+    def run_once(self, *, not_within: float, is_manual: bool = False, retention: Duration | None = None) -> int | None:
         """Delete all expired rows, and return the number deleted.
 
         Returns None if another process is cleaning up, or if a cleanup finished less than ``not_within`` seconds ago.
-        ``is_manual`` means that an operator requested the cleanup, so retention periods set explicitly in this process
-        override the deployment's.
+        ``is_manual`` means that an operator requested the cleanup, and ``retention`` is the outbox's retention period
+        that the operator chose for it.
 
         If one table fails, the others are cleaned before the first error is raised, and the cleanup remains due.
         """
         if self._stopping.is_set():
             return 0
+        requested = self._requested_settings(retention) if is_manual else None
         if is_manual or self._left_unfinished:
             self._leases.hand_over("cleanup", _UNFINISHED, self._holder)
             self._left_unfinished = False
@@ -117,7 +121,7 @@ class Cleanup(Part):
         self._is_database_down = False
         is_released = False
         try:
-            total, complete = self._clean_tables(CleanupStore(self._database, self._retention_settings(is_manual)))
+            total, complete = self._clean_tables(CleanupStore(self._database, requested or self._deployed_settings()))
             if complete:
                 self._save_pace(finished_in=time.monotonic() - began)
                 self._leases.release("cleanup", self._holder)
@@ -178,23 +182,30 @@ class Cleanup(Part):
             self._is_database_down = True
             return False
 
-    def _retention_settings(self, is_manual: bool) -> Settings:
-        """Return the settings with the retention periods that this cleanup should use."""
+    def _deployed_settings(self) -> Settings:
+        """Return the settings with the deployment's retention periods."""
         # A one-off script may set a shorter retention period, and its jobs start immediately. To be safe, apply a
         # shorter period only once it has been stored for the deployment.
-        effective = self._read_effective_settings().applied(self._settings, cautious=True)
-        if not is_manual:
-            return effective
-        own = {name: getattr(self._settings, name) for name in RETENTIONS}
-        overrides = {name: seconds for name, seconds in own.items() if not is_unset(name, seconds)}
-        for name, seconds in overrides.items():
-            if seconds < getattr(effective, name):
-                _log.warning(
-                    "this cleanup deletes rows that the deployment wants to keep, because this process sets a shorter"
-                    " retention period",
-                    extra={"setting": name, "seconds": seconds, "deployment": getattr(effective, name)},
+        return self._read_effective_settings().applied(self._settings, cautious=True)
+
+    def _requested_settings(self, retention: Duration | None) -> Settings:
+        """Return the settings for a manual cleanup. Only its ``retention`` argument can shorten a period."""
+        deployed = self._deployed_settings()
+        for name in RETENTIONS:
+            own = getattr(self._settings, name)
+            is_replaced = name == "retention" and retention is not None
+            if not is_replaced and not is_unset(name, own) and own < getattr(deployed, name):
+                advice = "Remove the setting"
+                if name == "retention":
+                    advice += ", or pass the period to the cleanup itself, with --retention or cleanup(retention=...)"
+                raise ConfigurationError(
+                    f"{name} (ZZOL_{name.upper()}) is {own:.0f} s in this process, but the deployment keeps these rows"
+                    f" for {getattr(deployed, name):.0f} s, so nothing was deleted. {advice}"
                 )
-        return msgspec.structs.replace(effective, **overrides)
+        if retention is None:
+            return deployed
+        seconds = read("retention", retention, TableRetention)
+        return msgspec.structs.replace(deployed, retention=seconds)
 
     def _delete_all(self, table: str, batches: Iterator[int]) -> tuple[int, bool]:
         """Delete batch by batch. Return the number of rows deleted, and whether the table is finished."""

@@ -43,9 +43,9 @@ def republish(
     You only need this command if "zzol-relay status" recommends it. It counts the events that are missing from Redis,
     asks for confirmation, and sends only those events, so it is safe to run again after a failure.
 
-    Republished events arrive after newer events on the same channel. Consumers skip events that they have already
-    handled. Projections, subscriptions and clients of non-durable streams receive them again, so a projection may count
-    them twice. A consumer's dead letter doesn't count as handled, so its handler runs again even if you discarded it.
+    Republished events arrive after newer events on the same channel. Consumers and projections skip events that they
+    have already handled. Subscriptions and clients of non-durable streams receive them again.
+    A consumer's dead letter doesn't count as handled, so its handler runs again even if you discarded it.
 
     The exit code is 1 if Redis rejects any events.
     """

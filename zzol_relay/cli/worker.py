@@ -116,14 +116,21 @@ def recover(context: typer.Context) -> None:
         print(f"recovered {relay.recover()}")
 
 
-def cleanup(context: typer.Context) -> None:
+def cleanup(
+    context: typer.Context,
+    retention: Annotated[
+        str | None,
+        typer.Option(metavar="DURATION", help="The outbox's retention period for this cleanup only, such as 2h."),
+    ] = None,
+) -> None:
     """Delete old events now. Workers do this automatically every day.
 
     This deletes expired published and discarded events, their inbox rows and other old rows, then prints the number of
-    rows deleted. It uses the deployment's retention periods unless you configure different ones.
+    rows deleted. It uses the deployment's retention periods, and refuses shorter ones from the environment or a
+    settings file.
     """
     with open_relay(options_of(context)) as relay:
-        deleted = relay.cleanup()
+        deleted = relay.cleanup(retention=retention)
     print("another process is cleaning up" if deleted is None else f"deleted {deleted}")
 
 

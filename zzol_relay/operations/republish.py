@@ -238,7 +238,11 @@ class Republisher:
         remembered = 0
         failed = 0
         unavailable = ""
-        outcomes = self._publisher.publish([dataclasses.replace(row, mode=Mode.RESTORE) for row, _ in rows])
+        outgoing = [
+            dataclasses.replace(row, mode=Mode.RESTORE, former_entry_ids=f"{old_entry} {row.former_entry_ids}".strip())
+            for row, old_entry in rows
+        ]
+        outcomes = self._publisher.publish(outgoing)
         for (row, old_entry), outcome in zip(rows, outcomes, strict=True):
             if outcome.kind in (OutcomeKind.PUBLISHED, OutcomeKind.DUPLICATE):
                 # A duplicate can have a new entry ID too, if an earlier run resent it but stopped before

@@ -22,7 +22,7 @@ processes adopt the copy with the highest basis, which is the most complete.
 
 **Invariants.**
 
-1. Each entry is applied once, in shard order. An event that is resent to repair data loss isn't applied again.
+1. Each entry is applied once, in shard order. An event that a repair or an operator resends isn't applied again.
 2. Every process rejects the same entries: those for which ``apply`` raises or returns a state of the wrong type.
 3. Saving is a compare-and-set: a snapshot only replaces the one that its writer last saw. Within an epoch, the new
    snapshot has either a higher basis, or the same basis and a later position.
@@ -42,7 +42,7 @@ If the repair resends the recorded events from entries 111 to 120, neither proce
 **Trimmed entries.** A process that has missed trimmed entries looks for their events in the outbox, retrying for up to
 30 seconds if the database is down. If it can't find them all, it waits 2.5 seconds for a newer snapshot. If events are
 still missing, it continues without them and raises its basis, so that all processes adopt its states. The snapshot is
-flagged as incomplete, and every process that loads it logs a warning.
+flagged as incomplete, and every process that loads it logs a warning. A new ``version`` refuses to start instead.
 
 While Redis is out of memory, processes can still load states and save snapshots, but timers are delayed.
 
@@ -53,7 +53,7 @@ While Redis is out of memory, processes can still load states and save snapshots
 3. ``states``: applies entries to the states, and remembers recent changes.
 4. ``basis``: ranks copies of the states after data loss. ``gaps`` recovers trimmed entries.
 5. ``state_type``: serializes states as JSON and validates their type. ``new_parts`` selects the parts to validate.
-   ``length_limits`` notices when a large container outgrows its ``max_length``, which is logged but not rejected.
+   ``length_limits`` notices when a large container outgrows its ``max_length``.
 6. ``timers``: publishes the events that the states schedule.
 7. ``redis``: stores the snapshot and the lease, using ``save.lua`` and ``lease.lua``. ``sql`` reads trimmed events from
    the outbox.

@@ -27,7 +27,7 @@ def length_limits_of(state: Any) -> tuple[LengthLimit, ...]:
     try:
         return tuple(_limits(msgspec.inspect.type_info(state), ""))
     except Exception:
-        # The limits only serve a log message, so a type that can't be inspected must not stop the projection.
+        # msgspec can decode some types that it can't inspect, and those must not stop the projection.
         return ()
 
 

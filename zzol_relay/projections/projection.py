@@ -57,6 +57,7 @@ class ProjectionDefinition(Generic[S]):
 
     name: str
     version: int
+    incomplete_version: int | None
     state: type[S]
     apply: Apply[S]
     timers: Callable[[S], Iterable[Timer]] | None
@@ -120,6 +121,8 @@ class Projection(Mapping[str, S]):
         outbox = None if database is None else TrimmedRows(database, feed.settings)
         self._context = Context(
             name=definition.name,
+            version=definition.version,
+            may_start_incomplete=definition.version in (1, definition.incomplete_version),
             store=self._store,
             outbox=outbox,
             feed=feed,
@@ -155,7 +158,8 @@ class Projection(Mapping[str, S]):
             This projection.
 
         Raises:
-            ConfigurationError: A snapshot was saved with a different state type.
+            ConfigurationError: A snapshot was saved with a different state type, or a new ``version`` lacks some of
+                the stream's events.
         """
         if self._tasks and self._origin:
             self._origin.check_repeated_start(f"the projection {self.name!r}")
@@ -479,13 +483,6 @@ class Projection(Mapping[str, S]):
             self._refused_at = time.monotonic()
             self._failed(f"the new state does not fit its type; the entry {entry.id} changes nothing", TypeError(fault))
             return state, None
-        if self._type.length_limits and (violation := self._type.outgrown_limit(state, after)):
-            # Don't reject the state: earlier releases accept it, and all processes must agree.
-            _log.error(
-                "a state exceeds a max_length, so a process that loads it from a snapshot will ignore its channel or"
-                " fail to start; raise the limit before the next restart, and enforce it in apply",
-                extra={"projection": self.name, "channel": entry.channel, "error": violation},
-            )
         return after, outcome
 
     def _is_in_use(self, in_use: Callable[[str], bool], key: str) -> bool:

@@ -66,6 +66,9 @@ class Context(Generic[S]):
     """
 
     name: str
+    version: int
+    may_start_incomplete: bool
+    """Whether a shard without a snapshot may start from the entries that the stream still has."""
     store: ProjectionStore
     outbox: TrimmedRows | None
     feed: Feed
@@ -346,17 +349,22 @@ class ProjectionShard(Generic[S]):
                 raise BrokerUnavailableError("Redis was away or lost entries while the shard was loaded")
 
         states, basis, saved = await self._starting_states(epoch)
-        is_new = saved is not None and not saved.epoch
+        has_no_snapshot = saved is not None and not saved.epoch
+        is_new = has_no_snapshot and context.may_start_incomplete
         while True:
             page = await context.store.entries(self.key, states.position)
             check(page.epoch)
             gap = self._gap_before(page, states)
             if gap is not None:
-                # Without a snapshot, start from the entries that the stream still has, and don't search the outbox.
+                # A new projection starts from the entries that the stream still has, and doesn't search the outbox.
                 if gap.missing != 0 and not is_new:
                     await self._search(gap)
                 if gap.missing != 0 and not accept_gap:
                     return False
+                if gap.missing != 0:
+                    if has_no_snapshot and not is_new:
+                        raise self._cannot_rebuild()
+                    states.seen.missed(page.kept_from)
                 async for entry in gap.entries():
                     check()
                     states.apply(entry)
@@ -474,6 +482,14 @@ class ProjectionShard(Generic[S]):
             if self._may_retry_load():
                 raise
 
+    def _cannot_rebuild(self) -> ConfigurationError:
+        version = self._context.version
+        return ConfigurationError(
+            f"version {version} of the projection {self._context.name!r} can't rebuild its states, because {self.key}"
+            " has trimmed events that aren't in the outbox. Keep the previous version and convert its states with"
+            f" restore=, or pass incomplete_version={version} to start from the events that the stream still has"
+        )
+
     def _accept_gap(self, gap: MissedEntries, states: States[S], basis: Basis) -> Basis:
         """Report a gap that can't be filled. Return a higher basis, so that all processes adopt the same states."""
         _log.error(
@@ -495,7 +511,7 @@ class ProjectionShard(Generic[S]):
         if is_other_type(states.quarantined, len(states.by_key)):
             raise ConfigurationError(
                 f"the snapshot of the projection {context.name!r} does not fit its state: {invalid.error}. Give new"
-                " fields a default, or raise its version to rebuild the states from what the stream still has"
+                " fields a default, or raise its version to rebuild the states"
             )
         _log.error(
             "saved states do not fit their type; their channels ignore all events until you repair them",

@@ -47,7 +47,7 @@ class StateType(Generic[S]):
         self._decoder = msgspec.json.Decoder(state)
         self._restore = restore
         self._fields = ChangedFields.of(state)
-        self.length_limits = length_limits_of(state)
+        self._length_limits = length_limits_of(state)
         self._changes_on_load = False
         """Whether loading has changed the JSON of any state, as it does with 30 in a ``float`` field."""
 
@@ -83,7 +83,10 @@ class StateType(Generic[S]):
         if after is None or after is before:
             return None
         try:
-            if self._fields is not None and type(before) is type(after) is self._fields.owner:
+            if any(limit.is_exceeded_by(after) for limit in self._length_limits):
+                # Validate the whole state, because the limit may belong to another member of a union.
+                self._validate(self._decoder, after)
+            elif self._fields is not None and type(before) is type(after) is self._fields.owner:
                 self._validate(self._fields.decoder, self._fields.between(before, after))
             else:
                 self._validate(self._decoder, new_part(before, after))
@@ -93,14 +96,6 @@ class StateType(Generic[S]):
                 self._validate(self._decoder, after)
             except Exception as error:
                 return _describe(error)
-        return None
-
-    def outgrown_limit(self, before: S | None, after: S | None) -> str | None:
-        """Describe the violation if ``after`` exceeds a ``max_length`` that ``before`` didn't, or else return None."""
-        for limit in self.length_limits:
-            if limit.is_exceeded_by(after) and not limit.is_exceeded_by(before):
-                # Validate the whole state, because the limit may belong to another member of a union.
-                return self.validation_error(None, after)
         return None
 
     def _validate(self, decoder: msgspec.json.Decoder[Any], value: object) -> None:

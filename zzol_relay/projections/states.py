@@ -50,7 +50,7 @@ class States(Generic[S]):
         self.quarantined = {key: state for key, state in saved.items() if isinstance(state, InvalidState)}
         self.position = position
         self.seen = SeenEvents.up_to(position)
-        """The recorded events applied so far. They are skipped if they are resent after Redis data loss."""
+        """The recorded events applied so far. They are skipped if a repair or an operator resends them."""
         self.count: int | None = None
         """The number of entries ever added to the shard up to ``position``, including trimmed ones, if known."""
         self.incomplete = False
@@ -68,7 +68,7 @@ class States(Generic[S]):
         if self.count is not None:
             self.count += 1
         key = entry.key
-        if key is None or self.seen.check_repeat(entry):
+        if key is None or self.seen.check_repeat(entry, with_republished=True):
             return None
         if key in self.quarantined:
             return Change(entry.id, key, None, None, None)

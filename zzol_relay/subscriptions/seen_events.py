@@ -24,7 +24,7 @@ import msgspec
 
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.events.event import ORIGIN
-from zzol_relay.base.redis.entry import Entry, former_ids
+from zzol_relay.base.redis.entry import Entry, former_ids, ids_before_republish
 
 _ORIGIN = ORIGIN.encode()
 _EVENTS_PER_GENERATION = 2048
@@ -121,12 +121,31 @@ class SeenEvents(msgspec.Struct, array_like=True):
         """
         self.lost_to = max(lost_to, self.lost_to, "0-0", key=entry_order)
 
-    def check_repeat(self, entry: Entry, *, by_row: bool = False, stream_events: RecentEvents | None = None) -> bool:
+    def missed(self, before: str) -> None:
+        """Record that the reader continues at the ID ``before`` without having read all the entries below it."""
+        milliseconds, number = entry_order(before)
+        last_missed = f"{milliseconds}-{number - 1}" if number else f"{milliseconds - 1}-{2**64 - 1}"
+        lost_to = self.lost_to
+        self.lost_to = last_missed
+        self._close()
+        if entry_order(lost_to) > entry_order(last_missed):
+            self.lost_to = lost_to
+
+    def check_repeat(
+        self,
+        entry: Entry,
+        *,
+        by_row: bool = False,
+        stream_events: RecentEvents | None = None,
+        with_republished: bool = False,
+    ) -> bool:
         """Return whether the entry's event has been seen before, and remember it. Call this for every entry, in order.
 
         After a lossy failover, an event may be recorded again with the same event ID. With ``by_row``, it counts as
         new, because its sequence number or timestamp differs. Projections compare only the event ID, because their
         states already include the original event.
+
+        An event that an operator has republished is a repeat only if ``with_republished`` is true.
         """
         # This runs for every entry that the process reads, so access the fields directly to avoid call overhead.
         fields = entry._by_name
@@ -148,9 +167,12 @@ class SeenEvents(msgspec.Struct, array_like=True):
         mark = _mark(name + _ORIGIN if has_only_origin else name)
         repeat = False
         # Direct events have none of these fields. A direct event is only ever resent on purpose, so it never counts as
-        # a repeat. The same goes for the "restored" events that ``republish`` sends.
+        # a repeat.
         is_from_outbox = b"prevsequence" in fields or b"formerids" in fields or _ORIGIN in fields
-        if is_from_outbox and b"restored" not in fields:
+        if b"restored" in fields:
+            earlier = ids_before_republish(entry)
+            repeat = with_republished and any(span.has(mark, earlier) for span in (self.open, *self.closed))
+        elif is_from_outbox:
             former = former_ids(entry)
             repeat = self._has(mark, former)
             if has_only_origin and former and not repeat:

@@ -20,8 +20,10 @@ from tests.support.streams import entries, statuses
 from tests.support.waiting import until, wait_until
 from zzol_relay import DeadLetterFilter, Event, Stream, stream_keys
 from zzol_relay.base.deployment.sql.durable_streams import DurableStore
+from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.redis.keys import key_among
+from zzol_relay.operations.diagnosis.data_loss import check_lossy_failovers
 from zzol_relay.recovery.failover.redis.shards import SetbackShards
 from zzol_relay.recovery.failover.sql.undone import UndoneStore
 from zzol_relay.telemetry import DataLossDetected
@@ -737,7 +739,9 @@ class TestTwoDeployments:
         for _ in range(3):
             copy.run_once()
         assert statuses(other) == {"PUBLISHED": 2, "PENDING": 1}
-        assert "older copy" in copy._process.recovery.detector.problem
+        facts = mock.Mock(heartbeats=[copy._process.recovery.report(Heartbeat())], backlog=mock.Mock(undone_events=0))
+        (finding,) = check_lossy_failovers(facts)
+        assert (finding.level, "zzol-relay database-restored" in finding.problem) == ("critical", True)
 
         send(relay, engine, "c")
         assert (epoch(), shard_epoch(redis_client)) == before

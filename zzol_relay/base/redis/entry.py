@@ -178,6 +178,11 @@ def former_ids(entry: Entry) -> list[str]:
     return _ENTRY_ID.findall(entry._text(b"formerids"))
 
 
+def ids_before_republish(entry: Entry) -> list[str]:
+    """Return the IDs of this event's earlier entries, newest first. Only entries added by ``republish`` have any."""
+    return _ENTRY_ID.findall(entry._text(b"restoredfrom"))
+
+
 def has_tags_or_bytes(entry: Entry) -> bool:
     """Return whether the entry has tags or binary data. This is much faster than decoding them."""
     fields = entry._by_name

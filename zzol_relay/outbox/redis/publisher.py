@@ -301,7 +301,7 @@ class OutboxPublisher:
         if row.prev_sequence is not None:
             marks += ("prevsequence", str(row.prev_sequence))
         if row.mode is Mode.RESTORE:
-            marks += ("restored", "true")
+            marks += ("restored", "true", "restoredfrom", row.former_entry_ids)
         elif row.former_entry_ids:
             marks += ("formerids", row.former_entry_ids)
         if row.replays and self._effective_settings().on_dead_letter(self._settings) == "skip":
