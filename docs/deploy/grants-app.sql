@@ -7,8 +7,7 @@ GRANT SELECT, INSERT, DELETE,
 GRANT SELECT, INSERT, UPDATE ON `game`.`zzol_outbox_channel` TO 'zzol_app'@'%';
 GRANT SELECT ON `game`.`zzol_outbox_stream` TO 'zzol_app'@'%';
 GRANT SELECT, INSERT, DELETE ON `game`.`zzol_outbox_undone` TO 'zzol_app'@'%';
-GRANT SELECT, INSERT, DELETE, UPDATE (due_at, ended_at, last_error)
-    ON `game`.`zzol_outbox_scheduled` TO 'zzol_app'@'%';
+GRANT SELECT, INSERT, UPDATE, DELETE ON `game`.`zzol_outbox_scheduled` TO 'zzol_app'@'%';
 GRANT SELECT, INSERT, DELETE ON `game`.`zzol_inbox_event` TO 'zzol_app'@'%';
 GRANT SELECT, INSERT, UPDATE, DELETE ON `game`.`zzol_inbox_checkpoint` TO 'zzol_app'@'%';
 GRANT SELECT, INSERT, DELETE, UPDATE (status, last_error, updated_at) ON `game`.`zzol_inbox_dead_letter` TO 'zzol_app'@'%';

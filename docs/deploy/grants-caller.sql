@@ -5,3 +5,5 @@ GRANT EXECUTE ON PROCEDURE `game`.`zzol_position` TO 'zzol_caller'@'%';
 GRANT EXECUTE ON PROCEDURE `game`.`zzol_record_after` TO 'zzol_caller'@'%';
 GRANT EXECUTE ON PROCEDURE `game`.`zzol_record_at` TO 'zzol_caller'@'%';
 GRANT EXECUTE ON PROCEDURE `game`.`zzol_cancel` TO 'zzol_caller'@'%';
+GRANT EXECUTE ON PROCEDURE `game`.`zzol_record_named` TO 'zzol_caller'@'%';
+GRANT EXECUTE ON PROCEDURE `game`.`zzol_cancel_named` TO 'zzol_caller'@'%';

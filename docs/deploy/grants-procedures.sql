@@ -5,5 +5,4 @@ GRANT INSERT ON `game`.`zzol_outbox_event` TO 'zzol_procedures'@'%';
 GRANT SELECT, INSERT, UPDATE ON `game`.`zzol_outbox_channel` TO 'zzol_procedures'@'%';
 GRANT SELECT, INSERT, UPDATE ON `game`.`zzol_outbox_stream` TO 'zzol_procedures'@'%';
 GRANT SELECT ON `game`.`zzol_relay_stream` TO 'zzol_procedures'@'%';
-GRANT SELECT (event_id, ended_at), INSERT, UPDATE (due_at, ended_at)
-    ON `game`.`zzol_outbox_scheduled` TO 'zzol_procedures'@'%';
+GRANT SELECT, INSERT, UPDATE ON `game`.`zzol_outbox_scheduled` TO 'zzol_procedures'@'%';

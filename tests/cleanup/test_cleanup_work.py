@@ -213,6 +213,7 @@ def test_the_manual_frees_disk_space(producer, worker, engine, database_server):
 def test_the_manual_removes_only_channels_that_have_ended(producer, worker, engine, redis_client):
     with producer.begin(engine) as connection:
         producer.record(connection, "room:timer", "t", at=timedelta(days=1))
+    execute(engine, "INSERT INTO zzol_outbox_channel VALUES ('room:timer', 2)")
     for key in ("ended", "wakes", "remembered", "recent"):
         record(producer, engine, key, 2)
     worker.run_once()

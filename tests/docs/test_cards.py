@@ -86,8 +86,8 @@ class Client:
 
     def _take(self, publication):
         self._position["offset"] = publication["offset"]
-        if publication["tags"]["type"] == "changed":
-            self.table = publication["data"]
+        assert publication["tags"]["type"] == "changed"
+        self.table = publication["data"]
 
 
 def end_the_turn(engine):
@@ -98,9 +98,9 @@ def end_the_turn(engine):
 
 def record_old_timer(engine, redis_url, game):
     """As if the first timer had been due just before the first move."""
-    relay = Relay(engine, [Stream(name="table", groups=True)], redis_url=redis_url, worker=False)
+    relay = Relay(engine, [Stream(name="timer", groups=True)], redis_url=redis_url, worker=False)
     with relay, Session(engine) as session, session.begin():
-        relay.record(session, f"table:{game}", "time_up", {"game": game, "turn": 0})
+        relay.record(session, "timer", "time_up", {"game": game, "turn": 0})
 
 
 async def play_over_websockets(port, engine, redis_url):

@@ -19,6 +19,8 @@ from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, SchemaError, Settings, Stream, migrate, sql_api
 from zzol_relay.outbox.sql import procedures
 
+WRITERS = ("write_spare", "write", "write_named_spare", "write_named")
+
 
 @pytest.fixture
 def owner(engine: Engine, relay_tables: Any) -> str:
@@ -34,10 +36,12 @@ def test_a_changed_procedure_needs_a_new_version():
     public, inner = " ".join(re.sub("--.*", "", source).split()).encode().split(b"CREATE PROCEDURE $copy")
     inner, position = inner.split(b" CREATE PROCEDURE $position")
     position, after = position.split(b" CREATE PROCEDURE $record_after")
+    after, named = after.split(b" CREATE PROCEDURE $record_named")
+    assert zlib.crc32(named) == 2947944809
     assert zlib.crc32(after) == 3784609006
     assert zlib.crc32(position) == 1812220371
     assert zlib.crc32(public.replace(b"$latest ", b"")) == 2681151700
-    assert (procedures.VERSION, zlib.crc32(inner)) == (5, 4249024417)
+    assert (procedures.VERSION, zlib.crc32(inner)) == (6, 2252697524)
 
 
 def test_callers_do_not_notice_upgrades_and_older_releases_change_nothing(engine, monkeypatch):
@@ -45,7 +49,7 @@ def test_callers_do_not_notice_upgrades_and_older_releases_change_nothing(engine
     migrate(engine)
     owner = create_user(engine, "procedures").render_as_string(hide_password=False)
     with ThreadPoolExecutor(3) as pool:
-        assert sorted(pool.map(lambda _: len(sql_api.install(owner, STREAMS)), range(3))) == [0, 0, 8]
+        assert sorted(pool.map(lambda _: len(sql_api.install(owner, STREAMS)), range(3))) == [0, 0, 12]
     caller, done = create_user(engine, "caller"), threading.Event()
     execute_step = procedures.Procedures._execute
 
@@ -77,11 +81,11 @@ def test_callers_do_not_notice_upgrades_and_older_releases_change_nothing(engine
             commit_one(caller)
             call(slow, "room:slow")
             slow.commit()
-            assert upgrade.result() == ["updated zzol_write_spare", "updated zzol_write", "added the stream chat"]
+            assert upgrade.result() == [*(f"updated zzol_{name}" for name in WRITERS), "added the stream chat"]
         finally:
             done.set()
     assert sql_api.install(owner, STREAMS) == sql_api.problems(owner, STREAMS) == []
-    assert column(engine, "SELECT COUNT(*) FROM zzol_outbox_event") == [calling.result() + 7]
+    assert column(engine, "SELECT COUNT(*) FROM zzol_outbox_event") == [calling.result() + 11]
 
 
 @pytest.mark.extended
@@ -92,7 +96,10 @@ def test_an_interrupted_upgrade_is_finished_by_the_owner(engine, owner, monkeypa
     monkeypatch.setattr(procedures, "VERSION", procedures.VERSION + 1)
     with pytest.raises(ConfigurationError, match="install them as that user"):
         sql_api.install(engine)
-    assert sql_api.install(owner) == ["created zzol_write", "updated zzol_write_spare"]
+    assert sql_api.install(owner) == [
+        "created zzol_write",
+        *(f"updated zzol_{name}" for name in WRITERS if name != "write"),
+    ]
 
 
 def test_missing_outdated_and_broken_procedures_are_reported(engine, owner):

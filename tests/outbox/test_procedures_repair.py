@@ -16,12 +16,11 @@ from tests.support.outbox import STREAMS, column, execute
 from tests.support.procedures import call, commit_one, connect, run
 from tests.support.releases import check_out
 from zzol_relay import SchemaError, Settings, migrate, sql_api
+from zzol_relay.outbox.sql.procedures import PUBLIC, WRITE_COPIES
 
 pytestmark = [ON_MARIADB_11_TOO, pytest.mark.usefixtures("relay_tables")]
 
-NAMES = [
-    f"zzol_{name}" for name in ("record", "record_at", "record_after", "cancel", "position", "write", "write_spare")
-]
+NAMES = [f"zzol_{name}" for name in (*PUBLIC, *WRITE_COPIES)]
 ROUTINES = "SELECT routine_name FROM information_schema.routines WHERE routine_schema = DATABASE()"
 EVENTS = "SELECT COUNT(*) FROM zzol_outbox_event"
 WITH_VERSION_2, WITH_VERSION_3 = "05d6208", "ad22230"
@@ -117,7 +116,7 @@ def test_a_restored_copy_of_version_2_is_found_and_repaired(engine, restore, ins
 def test_an_old_version_works_until_its_owner_updates_it_and_callers_keep_their_grants(engine, install_old):
     owner = create_user(engine, "procedures")
     install_old(owner)
-    caller = create_user(engine, "caller", without=("zzol_position", "zzol_record_after"))
+    caller = create_user(engine, "caller", without=("zzol_position", "zzol_record_after", "_named"))
     assert sql_api.install(engine) == sql_api.problems(engine) == []
     assert check(engine.url).verdict == "warn"
     assert {"updated zzol_write", "created zzol_position", "created zzol_record_after"} <= {

@@ -12,6 +12,9 @@ WAYS = {
     "record_all": lambda relay, session, event: relay.record_all(session, [Event("room:A", "other"), event]),
     "record_at_commit": lambda relay, session, event: relay.record_at_commit(session, event),
     "scheduled": lambda relay, session, event: relay.record(session, event, at=timedelta(hours=1)),
+    "canceled": lambda relay, session, event: relay.cancel(session, channel=event.channel, name="turn"),
+    "timer name": lambda relay, session, event: relay.record(session, "room", "t", at="1h", name=event.key),
+    "canceled name": lambda relay, session, event: relay.cancel(session, channel="room", name=event.key),
 }
 
 

@@ -113,6 +113,18 @@ async def test_a_timer_that_a_handler_cancels_does_not_fire(relay, schedule):
 
 
 @pytest.mark.extended
+async def test_a_named_timer_that_renews_itself_fires_on_time(relay, engine):
+    def start_turn(session, event=None):
+        relay.record(session, "room:A", "time_up", at=timedelta(seconds=100), name="turn")
+
+    relay.consumer("turns", stream="room")(start_turn)
+    with relay.begin(engine) as connection:
+        start_turn(connection)
+    await pass_time(relay, 250, timeout=TIMEOUT)
+    assert len(stream_entries(relay, "room")) == 2
+
+
+@pytest.mark.extended
 async def test_pass_time_needs_no_consumer(relay, schedule):
     schedule(100, "first")
     schedule(100, "second")

@@ -46,6 +46,7 @@ def record(
     data: Any = None,
     *,
     at: datetime | timedelta | str | None = None,
+    name: str | None = None,
     using: str | None = None,
 ) -> Event:
     """Record an event in the current ``transaction.atomic()`` block, to be published when the transaction commits.
@@ -53,6 +54,8 @@ def record(
     ``data`` can be anything that ``DjangoJSONEncoder`` accepts. To set more fields, pass an ``Event`` instead of the
     channel. To schedule the event, pass a time or a delay as ``at``. Returns the event with its ID and timestamp. It
     also has a sequence number, unless it is scheduled or its channel has no key.
+
+    A scheduled event with a ``name`` replaces the channel's waiting event of that name.
 
     If the transaction or an enclosing savepoint is rolled back, the event isn't published. Raises ``RecordingError``
     outside a transaction, and ``EventError`` if the event is invalid. The transaction remains usable after these
@@ -64,8 +67,8 @@ def record(
         at = timezone.make_aware(at, timezone.get_default_timezone())
     with atomic_connection(alias) as wrapper:
         recorder = process_of(running_relay(alias)).outbox.recorder
-        if at is not None:
-            return recorder.schedule(join_transaction(wrapper, recorder), event, at)
+        if at is not None or name is not None:
+            return recorder.schedule(join_transaction(wrapper, recorder), event, at, name)
         return recorder.record_all(join_transaction(wrapper, recorder), (event,))[0]
 
 
@@ -100,16 +103,22 @@ def record_at_commit(channel: str | Event, type: str = "", data: Any = None, *, 
         return recorder.record_at_commit(join_transaction(wrapper, recorder), event)
 
 
-def cancel(event_id: uuid.UUID | str | None, *, using: str | None = None) -> bool:
-    """Cancel a scheduled event as part of the current ``transaction.atomic()`` block.
+def cancel(
+    event_id: uuid.UUID | str | None = None,
+    *,
+    channel: str | None = None,
+    name: str | None = None,
+    using: str | None = None,
+) -> bool:
+    """Cancel a scheduled event in the current ``transaction.atomic()`` block, by its ID or by its channel and name.
 
-    ``using`` defaults to the first database in ``ZZOL_RELAY``. Returns False if the event isn't waiting in that
-    database.
+    ``using`` defaults to the database of the channel's stream or, for an ID, to the first database in ``ZZOL_RELAY``.
+    Returns False if the event isn't waiting in that database.
     """
-    alias = alias_of(using)
+    alias = alias_of(using, channel.partition(":")[0] if isinstance(channel, str) else None)
     with atomic_connection(alias) as wrapper:
         recorder = process_of(running_relay(alias)).outbox.recorder
-        return recorder.cancel(join_transaction(wrapper, recorder), event_id)
+        return recorder.cancel(join_transaction(wrapper, recorder), event_id, channel, name)
 
 
 def position(channel: str, *, using: str | None = None) -> Position:

@@ -1,4 +1,4 @@
-"""Refuse a channel name that seems to have been built from an unflushed ORM object.
+"""Refuse a channel or timer name that seems to have been built from an unflushed ORM object.
 
 Generated keys and foreign keys are None until the Session flushes, which leads to names like ``room:None``. The flush
 in ``record()`` comes too late, because the caller has already read the key.
@@ -26,11 +26,11 @@ def has_unflushed_objects(session: Session) -> bool:
     return bool(session.new or session.dirty) and not is_flushing(session)
 
 
-def refuse_unflushed_key(session: Session, channel: str) -> None:
-    """Raise ``InvalidEventError`` if the channel name seems to contain an unflushed key. Call this before the flush."""
-    if is_made_from_none(channel) and has_unflushed_objects(session):
+def refuse_unflushed_key(session: Session, name: str, field: str = "channel") -> None:
+    """Raise ``InvalidEventError`` if the name seems to contain an unflushed key. Call this before the flush."""
+    if is_made_from_none(name) and has_unflushed_objects(session):
         raise InvalidEventError(
-            "channel",
-            f"{channel!r} contains None, and the Session has unflushed objects. Call session.flush() before you read a"
+            field,
+            f"{name!r} contains None, and the Session has unflushed objects. Call session.flush() before you read a"
             " generated key or a foreign key. If None is really part of the name, flush before you record",
         )

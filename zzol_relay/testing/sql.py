@@ -40,11 +40,12 @@ class Timer(NamedTuple):
     delay: timedelta
 
 
-def read_timers(database: Database) -> dict[int, Timer]:
-    """Return the pending scheduled events by row ID."""
+def read_timers(database: Database) -> dict[bytes, Timer]:
+    """Return the pending scheduled events by event ID. A row ID wouldn't do, because a name reuses its row."""
     c = database.tables.scheduled.c
-    rows = database.read("testing", select(c.id, c.due_at, c.created_at, utc_now()).where(c.due_at.is_not(None)))
-    return {id_: Timer(left=due - now, delay=due - created) for id_, due, created, now in rows}
+    waiting = select(c.event_id, c.due_at, c.created_at, utc_now()).where(c.due_at.is_not(None))
+    rows = database.read("testing", waiting)
+    return {bytes(id_): Timer(left=due - now, delay=due - created) for id_, due, created, now in rows}
 
 
 @contextmanager
@@ -56,7 +57,7 @@ def holding_timers(job: ScheduledEvents, database: Database) -> Iterator[None]:
         yield
 
 
-def make_timers_due(database: Database, ids: Collection[int]) -> None:
+def make_timers_due(database: Database, ids: Collection[bytes]) -> None:
     """Make the timers due now. Also reset ``occurred_at``, so that their events aren't dated in the future."""
     scheduled = database.tables.scheduled
     c = scheduled.c
@@ -64,12 +65,12 @@ def make_timers_due(database: Database, ids: Collection[int]) -> None:
 
     def work(connection: Connection) -> None:
         for id_ in ids:
-            connection.execute(make_due.where(c.id == id_))
+            connection.execute(make_due.where(c.event_id == id_))
 
     database.run("testing", work)
 
 
-def move_timers(database: Database, left: Mapping[int, timedelta]) -> None:
+def move_timers(database: Database, left: Mapping[bytes, timedelta]) -> None:
     """Reschedule each timer to fire after its remaining time in ``left``, updating ``occurred_at`` to match."""
     scheduled = database.tables.scheduled
     waiting = update(scheduled).where(scheduled.c.due_at.is_not(None))
@@ -79,7 +80,7 @@ def move_timers(database: Database, left: Mapping[int, timedelta]) -> None:
         now = connection.execute(select(from_now(0))).scalar_one()
         for id_, time_left in left.items():
             due = now + time_left
-            connection.execute(waiting.where(scheduled.c.id == id_).values(due_at=due, occurred_at=due))
+            connection.execute(waiting.where(scheduled.c.event_id == id_).values(due_at=due, occurred_at=due))
 
     database.run("testing", work)
 

@@ -48,7 +48,7 @@ async def pass_time(relay: Relay, seconds: Duration, *, timeout: Duration = 10.0
             await _step_through(relay, due, timedelta(seconds=seconds), timeout)
 
 
-async def _step_through(relay: Relay, due: dict[int, timedelta], end: timedelta, timeout: float) -> None:
+async def _step_through(relay: Relay, due: dict[bytes, timedelta], end: timedelta, timeout: float) -> None:
     """Fire the timers in order. ``now``, ``end`` and the ``due`` times are relative to the start of ``pass_time``."""
     database = process_of(relay).database
     now = timedelta(0)
@@ -66,7 +66,7 @@ async def _step_through(relay: Relay, due: dict[int, timedelta], end: timedelta,
     await asyncio.to_thread(move_timers, database, {id_: at - end for id_, at in due.items()})
 
 
-async def _fire(relay: Relay, firing: Collection[int], timeout: float) -> None:
+async def _fire(relay: Relay, firing: Collection[bytes], timeout: float) -> None:
     """Run the scheduler until these timers have fired, then deliver their events.
 
     This may take several passes, because the relay skips a scheduled event while its channel is locked.

@@ -2,7 +2,6 @@
 
 import os
 from typing import Any
-from uuid import UUID
 
 from messages import Table, TimeUp
 from sqlalchemy import JSON, String
@@ -17,8 +16,9 @@ engine = create_async_engine(
     connect_args={"read_timeout": 60, "init_command": "SET wait_timeout = 60, lock_wait_timeout = 50"},
 )
 sessions = async_sessionmaker(engine)
-relay = Relay(engine, [Stream(name="table", groups=True)])
-relay.declare("table", changed=Table, time_up=TimeUp)
+relay = Relay(engine, [Stream(name="table"), Stream(name="timer", groups=True)])
+relay.declare("table", changed=Table)
+relay.declare("timer", time_up=TimeUp)
 
 
 class Base(DeclarativeBase):
@@ -29,7 +29,6 @@ class Game(Base):
     __tablename__ = "game"
     id: Mapped[str] = mapped_column(String(16), primary_key=True)
     table: Mapped[dict[str, Any]] = mapped_column(JSON)
-    timer: Mapped[UUID | None]
 
 
 class Lobby(Base):

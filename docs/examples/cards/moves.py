@@ -4,13 +4,12 @@ import os
 import random
 import secrets
 from datetime import timedelta
-from uuid import uuid4
 
 from db import Game, Lobby, relay, sessions
 from messages import Move, Table, TimeUp
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from zzol_relay import Event, InboundEvent
+from zzol_relay import InboundEvent
 from zzol_relay.hub import RefusedError
 
 TURN = timedelta(seconds=int(os.environ.get("GAME_TURN_SECONDS", "60")))
@@ -45,7 +44,7 @@ async def play(game_id: str, player: str, card: int) -> None:
         await save(session, game, table)
 
 
-@relay.consumer("timer", stream="table")
+@relay.consumer("timer", stream="timer")
 async def play_for_late_player(session: AsyncSession, event: InboundEvent[TimeUp]) -> None:
     game, table = await lock(session, event.data.game)
     # The player may have moved after the timer was due, and before this handler got the lock.
@@ -62,19 +61,14 @@ async def lock(session: AsyncSession, game_id: str) -> tuple[Game, Table]:
 
 
 async def save(session: AsyncSession, game: Game, table: Table) -> None:
-    """Save the table, record an event for its channel, and start the next turn's timer."""
-    channel = f"table:{game.id}"
+    """Save the table, replace the game's timer, and record an event for the table's channel."""
     game.table = table.model_dump()
-    # Each relay call flushes the session. Change the row first, so that it is written only once.
-    old_timer = game.timer
-    game.timer = uuid4() if table.to_play is not None else None
-    if game.timer is not None:
+    if table.to_play is None:
+        await relay.acancel(session, channel="timer", name=game.id)
+    else:
         time_up = TimeUp(game=game.id, turn=len(table.moves))
-        await relay.arecord(session, Event(channel, "time_up", time_up, event_id=game.timer), at=TURN)
-    # Schedule before canceling. The reverse order can deadlock with moves in other games.
-    if old_timer is not None:
-        await relay.acancel(session, old_timer)
-    await relay.arecord(session, channel, "changed", table)
+        await relay.arecord(session, "timer", "time_up", time_up, at=TURN, name=game.id)
+    await relay.arecord(session, f"table:{game.id}", "changed", table)
 
 
 def deal(table: Table, guest: str) -> None:

@@ -23,8 +23,6 @@ class Screen:
     table: Table | None = None
 
     def show(self, data: dict[str, Any]) -> None:
-        if "hands" not in data:  # a time_up event
-            return
         self.table = Table.model_validate(data)
         others = self.table.hands.keys() - {self.user}
         assert not others, f"{self.user} has got the hand of {', '.join(others)}"

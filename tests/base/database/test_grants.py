@@ -27,7 +27,7 @@ from tests.support.outbox import KEY, STREAMS, add_consumer_dead_letter, column,
 from tests.support.telemetry_recorder import TelemetryRecorder
 from tests.support.undone import add_undone
 from tests.support.waiting import until, wait_until
-from zzol_relay import DeadLetterFilter, Event, Relay, Stream, migrate
+from zzol_relay import DeadLetterFilter, Relay, Stream, migrate
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.database.connections.one_trip import in_one_trip
 from zzol_relay.base.database.migrate import head_revision
@@ -182,7 +182,9 @@ def prepare_work(engine: Engine, producer: Relay, client: redis.Redis) -> None:
         producer.record(connection, "room:old", "t", at=timedelta(0))
         connection.exec_driver_sql("UPDATE zzol_outbox_scheduled SET due_at = NULL, ended_at = '2020-01-01'")
         producer.record(connection, "room:due", "t", at=timedelta(0))
-        producer.record(connection, Event("room:refused", "t", event_id=poisoned.event_id), at=timedelta(0))
+        producer.record(connection, "room:refused", "t", at=timedelta(0))
+    take_id = "UPDATE zzol_outbox_scheduled SET event_id = :taken WHERE channel = 'room:refused'"
+    execute(engine, take_id, taken=poisoned.event_id.bytes)
 
 
 def lose_data(engine: Engine, producer: Relay, client: redis.Redis, facts: TelemetryRecorder) -> None:
@@ -270,7 +272,7 @@ async def test_the_documented_privileges_fit_an_application(
         await asyncio.to_thread(repair_and_restore, engine, producer, redis_client, facts)
         await asyncio.to_thread(facts.wait_for, ConsumerDeadLettered)
         with relay.begin(user.engine) as connection:
-            relay.record(connection, "room:A", "t", at=timedelta(hours=1))
+            relay.record(connection, "room:A", "t", at=timedelta(hours=1), name="turn")
         execute(engine, "UPDATE zzol_inbox_dead_letter SET status = 'PENDING' WHERE consumer = 'billing'")
         await asyncio.to_thread(user.check, "del", "zrem")
     user.check()

@@ -20,12 +20,17 @@ pytestmark = ON_MARIADB_11_TOO
 
 LATER = timedelta(hours=1)
 WAITING = "SELECT channel FROM zzol_outbox_scheduled WHERE due_at IS NOT NULL ORDER BY channel"
-UPDATES = "SELECT id FROM information_schema.processlist WHERE info LIKE '%FORCE INDEX%' AND id <> CONNECTION_ID()"
 
 
 @pytest.fixture
 def relay(engine, relay_tables, make_relay):
     return make_relay(engine, STREAMS, start=False)
+
+
+def lock_waits(engine):
+    """How many statements have begun to wait for a row lock since the server started."""
+    with engine.connect() as connection:
+        return int(connection.execute(text("SHOW GLOBAL STATUS LIKE 'Innodb_row_lock_waits'")).one()[1])
 
 
 def schedule(relay, engine, channel="room:A"):
@@ -53,8 +58,9 @@ def test_ending_a_round_early_does_not_deadlock_with_extending_it(relay, engine)
     with Session(engine) as early, Session(engine) as extend, ThreadPoolExecutor(1) as pool:
         assert relay.cancel(early, end)
         relay.record(extend, "room:A", "t", at=LATER)
+        before = lock_waits(engine)
         second = pool.submit(relay.cancel, extend, end)
-        wait_until(lambda: column(engine, UPDATES))
+        wait_until(lambda: lock_waits(engine) > before)
         relay.record(early, "room:A", "ended")
         early.commit()
         assert second.result() is False
@@ -66,8 +72,9 @@ def test_a_cancellation_that_is_rolled_back_does_not_hide_the_event(relay, engin
     timer = schedule(relay, engine)
     with ThreadPoolExecutor(1) as pool, Session(engine) as first:
         assert relay.cancel(first, timer)
+        before = lock_waits(engine)
         second = pool.submit(cancel, relay, engine, timer)
-        wait_until(lambda: second.done() or column(engine, UPDATES))
+        wait_until(lambda: second.done() or lock_waits(engine) > before)
         first.rollback()
         assert second.result() is True
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pymysql
 import pytest
-from sqlalchemy import Engine
+from sqlalchemy import Engine, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
@@ -32,6 +32,12 @@ def relay(engine: Engine, relay_tables: Any, make_relay: Any) -> Any:
 def schedule(relay: Relay, engine: Engine, data: Any, at: Any = NOW, channel: str = "room:A", **fields: Any) -> Any:
     with Session(engine) as session, session.begin():
         return relay.record(session, Event(channel, "t", data, **fields), at=at).event_id
+
+
+def take_id(relay: Relay, engine: Engine, event_id: uuid.UUID) -> uuid.UUID:
+    with Session(engine) as session, session.begin():
+        relay.record(session, Event("room:A", "t", 0, event_id=event_id))
+    return event_id
 
 
 def an_hour_passes(engine: Engine) -> None:
@@ -160,11 +166,34 @@ def test_scheduling_and_canceling_reject_invalid_arguments(sqlite_engine, make_r
         relay.cancel(session, "7")
 
 
+def test_the_id_of_a_recorded_event_is_refused_without_starting_the_snapshot(relay, engine):
+    used = take_id(relay, engine, uuid.uuid4())
+    with Session(engine) as session, session.begin():
+        with pytest.raises(InvalidEventError, match="an ID can be used only once"):
+            relay.record(session, Event("room:A", "t", event_id=used), at=HOUR)
+        record(relay, engine)
+        assert session.scalar(text("SELECT COUNT(*) FROM zzol_outbox_event")) == 2
+    assert column(engine, "SELECT id FROM zzol_outbox_scheduled") == []
+
+
+def test_an_event_whose_id_was_taken_does_not_fire_once_the_id_is_free(relay, engine, redis_client):
+    refused = take_id(relay, engine, schedule(relay, engine, "refused"))
+    relay.run_once()
+    execute(engine, "DELETE FROM zzol_outbox_event")
+    schedule(relay, engine, 1, HOUR)
+    an_hour_passes(engine)
+    relay.run_once()
+    assert values(redis_client) == [0, 1]
+    assert column(engine, "SELECT event_id FROM zzol_outbox_scheduled WHERE due_at > UTC_TIMESTAMP()") == [
+        refused.bytes
+    ]
+
+
 @pytest.mark.extended
 @ON_ONE_DATABASE
 def test_a_refused_event_holds_up_no_other_and_an_operator_cancels_it(relay, engine, redis_client, monkeypatch):
     monkeypatch.setattr("zzol_relay.dashboard.scheduled._PAGE_SIZE", 1)
-    refused = str(schedule(relay, engine, "secret", event_id=record(relay, engine)[0].event_id))
+    refused = str(take_id(relay, engine, schedule(relay, engine, "secret")))
     schedule(relay, engine, 1)
     later = str(schedule(relay, engine, 2, HOUR, "room:<b>방"))
     relay.run_once()

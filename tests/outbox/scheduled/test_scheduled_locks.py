@@ -35,6 +35,12 @@ def schedule(relay: Any, engine: Any, *channels: str, at: timedelta = NOW) -> li
         return [relay.record(session, channel, "t", n, at=at).event_id for n, channel in enumerate(channels)]
 
 
+def schedule_and_take_its_id(relay: Any, engine: Any, channel: str) -> None:
+    (used,) = schedule(relay, engine, channel)
+    with Session(engine) as session, session.begin():
+        relay.record(session, Event(channel, "t", event_id=used))
+
+
 def create_counters(engine: Any, *channels: str) -> None:
     for channel in channels:
         execute(engine, "INSERT INTO zzol_outbox_channel VALUES (:channel, 0)", channel=channel)
@@ -43,9 +49,7 @@ def create_counters(engine: Any, *channels: str) -> None:
 def test_a_relay_that_freezes_before_any_command_holds_no_lock(relay, engine, monkeypatch):
     schedule(relay, engine, "room:A", "room:B", "room")
     (cancelled,) = schedule(relay, engine, "room:C", at=timedelta(hours=1))
-    with Session(engine) as session, session.begin():
-        used = relay.record(session, "room:D", "t").event_id
-        relay.record(session, Event("room:D", "t", event_id=used), at=NOW)
+    schedule_and_take_its_id(relay, engine, "room:D")
     send, reads = pymysql.Connection._execute_command, []
 
     def read_and_send(connection: Any, command: int, text: Any) -> None:
@@ -67,9 +71,7 @@ def test_a_relay_that_freezes_before_any_command_holds_no_lock(relay, engine, mo
 
 
 def test_a_relay_that_freezes_after_an_error_loses_its_locks(relay, engine, monkeypatch):
-    with Session(engine) as session, session.begin():
-        used = relay.record(session, "room:A", "t").event_id
-        relay.record(session, Event("room:A", "t", event_id=used), at=NOW)
+    schedule_and_take_its_id(relay, engine, "room:A")
     rollback, limits = pymysql.Connection.rollback, []
 
     def look_and_roll_back(connection: Any) -> None:

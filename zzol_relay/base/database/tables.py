@@ -32,7 +32,7 @@ from zzol_relay.base.database.dialect import (
 )
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.deployment.pauses import MAX_REASON
-from zzol_relay.base.events.event import MAX_CHANNEL, MAX_NAME, MAX_TYPE
+from zzol_relay.base.events.event import MAX_CHANNEL, MAX_KEY, MAX_NAME, MAX_TYPE
 from zzol_relay.base.reporting.error_report import MAX_ERROR, MAX_LOCATION, MAX_TRACEBACK
 
 Ts = TypeVarTuple("Ts")
@@ -122,8 +122,8 @@ class Tables:
             Column("stream_keys", blob(), nullable=False),
             Column("max_payload_bytes", Integer, nullable=False),
         )
-        # Events scheduled to be recorded later. Finished rows are kept until cleanup, because canceling an event that
-        # has no row would take a gap lock, on which transactions scheduling the next event would deadlock.
+        # Events scheduled to be recorded later. Finished rows are kept until cleanup, which keeps their event IDs in
+        # use, and spares ``zzol_cancel`` the gap lock that it takes on a missing row.
         self.scheduled = self._table(
             "outbox_scheduled",
             Column("id", big_id(), primary_key=True, autoincrement=True),
@@ -142,6 +142,8 @@ class Tables:
             Column("due_at", utc_datetime()),
             Column("ended_at", utc_datetime()),
             Column("last_error", unicode_name(MAX_ERROR)),
+            # A named timer's row has a negative ID, which is a hash of its channel and name.
+            Column("name", unicode_name(MAX_KEY)),
             self._unique("outbox_scheduled", "event_id", "event_id"),
             self._index("outbox_scheduled", "due", "due_at", "id"),
             self._index("outbox_scheduled", "ended", "ended_at"),

@@ -79,7 +79,8 @@ NEEDS: dict[Role, Needs] = {
             "outbox_event": {"SELECT": (), "INSERT": (), "UPDATE": _DELIVERED, "DELETE": ()},
             # UPDATE must cover every column, because MariaDB requires that for INSERT ... ON DUPLICATE KEY UPDATE.
             "outbox_channel": {"SELECT": (), "INSERT": (), "UPDATE": ()},
-            "outbox_scheduled": {"SELECT": (), "INSERT": (), "UPDATE": _SCHEDULED, "DELETE": ()},
+            # A named timer overwrites the whole row of the timer that it replaces.
+            "outbox_scheduled": EVERYTHING,
             **_CONSUMED,
             **_MAINTENANCE,
         },

@@ -11,6 +11,10 @@ from zzol_relay.base.database.dialect import seconds_since
 
 
 def seconds_since_last_timer(database: Database) -> float:
-    """Return the seconds since a scheduled event last fired or was canceled, or infinity if that never happened."""
-    ((seconds,),) = database.read("loadtest", select(seconds_since(func.max(database.tables.scheduled.c.ended_at))))
-    return math.inf if seconds is None else float(seconds)
+    """Return the seconds since a scheduled event last fired, was canceled or was replaced, or infinity if none has."""
+    c = database.tables.scheduled.c
+    last_ended = select(seconds_since(func.max(c.ended_at)))
+    # Named timers have negative row IDs. Each overwrites the row of the one before it, including its end time.
+    last_named = select(seconds_since(func.max(c.created_at))).where(c.id < 0)
+    (ages,) = database.read("loadtest", select(last_ended.scalar_subquery(), last_named.scalar_subquery()))
+    return min((float(age) for age in ages if age is not None), default=math.inf)

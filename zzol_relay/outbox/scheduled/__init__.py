@@ -1,6 +1,7 @@
 """Scheduled events, created by ``relay.record(..., at=...)``. Once due, they are recorded like any other event.
 
 1. ``outbox/scheduled/sql/store.py`` saves events to ``outbox_scheduled`` in the caller's transaction, and cancels them.
+   ``outbox/scheduled/sql/named.py`` does that for timers with a name, which all reuse their name's row.
 2. ``job`` checks for due events, in the process that runs the poller.
 3. ``outbox/scheduled/sql/due_events.py`` moves due events to the outbox.
 4. ``busy_channels`` decides which channel to wait for when other transactions hold the channel locks.

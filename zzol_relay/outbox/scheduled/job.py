@@ -23,7 +23,7 @@ from zzol_relay.base.telemetry import LoopFailed, LoopSucceeded, Observer, Sched
 from zzol_relay.outbox.circuit_breaker import CircuitBreaker
 from zzol_relay.outbox.poller_lease import PollerLease
 from zzol_relay.outbox.scheduled.busy_channels import BusyChannels
-from zzol_relay.outbox.scheduled.sql.due_events import BATCH, DueEvents, ScheduledEventError
+from zzol_relay.outbox.scheduled.sql.due_events import BATCH, DueEvents, Lane, ScheduledEventError
 
 _log = get_logger("zzol_relay.worker")
 
@@ -78,7 +78,7 @@ class ScheduledEvents(Part):
 
     def run_once(self, *, always: bool = False) -> None:
         """Record all due events in unlocked channels. With ``always``, do so even if this process isn't the leader."""
-        busy: set[str] = set()
+        busy: set[Lane] = set()
         while always or self._should_run():
             with self._postponing():
                 count, skipped = self._store.record(busy)
@@ -86,7 +86,7 @@ class ScheduledEvents(Part):
                 if count < BATCH and not skipped:
                     break
         now = time.monotonic()
-        self._busy = {channel: self._busy.get(channel, now) for channel in busy if ":" in channel}
+        self._busy = {lane: self._busy.get(lane, now) for lane in busy if isinstance(lane, str)}
         if self._busy:
             self._wake("scheduled-busy")
 

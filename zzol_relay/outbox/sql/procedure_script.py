@@ -10,7 +10,15 @@ from collections.abc import Mapping
 
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.outbox.sql import procedures
-from zzol_relay.outbox.sql.procedures import PUBLIC, WRITE_COPIES, StreamRow, definition, full_name, redirect_lock
+from zzol_relay.outbox.sql.procedures import (
+    PUBLIC,
+    WRITE_COPIES,
+    StreamRow,
+    definition,
+    full_name,
+    has_spare,
+    redirect_lock,
+)
 
 _LATEST = "/*M!101108 SET STATEMENT innodb_snapshot_isolation = OFF FOR */"
 """The ``on_latest`` prefix, in an executable comment that only MariaDB 10.11.8 and later runs."""
@@ -43,9 +51,9 @@ def installation_script(tables: Tables, streams: Mapping[str, StreamRow]) -> str
         _guard(tables, database, streams),
         _USE_OUR_SESSION,
         *(_add_stream(tables, name, row) for name, row in streams.items()),
-        _replace(tables, "write_spare"),
+        *(_replace(tables, name) for name in WRITE_COPIES if not has_spare(name)),
         f"-- While this lock is held, calls use the spare copy.\nDO GET_LOCK({lock}, 10);\nDO SLEEP(0.1);",
-        _replace(tables, "write"),
+        *(_replace(tables, name) for name in WRITE_COPIES if has_spare(name)),
         f"DO RELEASE_LOCK({lock});",
         "-- Applications call the following ones. A DROP would remove their grants.",
         *(_create(tables, name, "PROCEDURE IF NOT EXISTS") for name in PUBLIC),

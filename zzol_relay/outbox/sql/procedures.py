@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from sqlalchemy import Connection, select, text
 from sqlalchemy.exc import DBAPIError
 
-from zzol_relay.base.database.connections.errors import error_code, is_retryable
+from zzol_relay.base.database.connections.errors import error_code, is_denied, is_retryable
 from zzol_relay.base.database.connections.foreign_session import on_latest
 from zzol_relay.base.database.tables import PROCEDURE_TOKEN, Tables
 from zzol_relay.base.errors import ConfigurationError, SchemaError
@@ -29,15 +29,20 @@ from zzol_relay.outbox.sql.procedure_grants import (
 
 _log = get_logger("zzol_relay.database")
 
-VERSION = 5
+VERSION = 6
 """Increment this when a procedure in ``procedures.sql`` changes.
 
 The previous release must still be able to publish the rows that the procedure writes. Don't increment the version for a
 reworded message, or ``check`` would warn about every existing installation even though it works.
 """
 
-PUBLIC = ("record", "record_at", "cancel", "position", "record_after")
-WRITE_COPIES = ("write_spare", "write")
+PUBLIC = ("record", "record_at", "cancel", "position", "record_after", "record_named", "cancel_named")
+WRITE_COPIES = ("write_spare", "write", "write_named_spare", "write_named")
+_ADDED_LATER = frozenset({
+    "position", "record_after", "record_named", "cancel_named", "write_named_spare", "write_named",
+})  # fmt: skip
+"""Older installations lack these procedures, so their callers don't use them."""
+_TEXT = "LONGTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin"
 _EXISTS = 1304
 _MAY_NOT_CALL = 1370
 _MISSING = 1305
@@ -125,8 +130,7 @@ class Procedures:
         # All procedures need the same owner, or they wouldn't be allowed to call each other.
         owner = next((each.definer for each in found.values() if each.definer != user), None)
         if wanted and owner:
-            # Tolerate these two being missing: older installations lack them, so existing callers don't use them.
-            if not found.keys() >= {*wanted} - {"position", "record_after"}:
+            if not found.keys() >= {*wanted} - _ADDED_LATER:
                 raise self._not_ours(owner)
             _log.warning("did not update the procedures; install them as their owner", extra={"owner": owner})
             return []
@@ -137,7 +141,7 @@ class Procedures:
             if name in found and name in PUBLIC:
                 self._replace(name)
                 continue
-            with self._redirect_to_spare() if name == "write" and found else nullcontext():
+            with self._redirect_to_spare() if has_spare(name) and found else nullcontext():
                 if name in found:
                     self._execute(f"DROP PROCEDURE {self._name(name)}")
                 try:
@@ -209,7 +213,7 @@ class Procedures:
     def weaknesses(self) -> list[Fault]:
         """Return problems that should be fixed even though the procedures can record events."""
         found = self._installed()
-        if self._outdated(found) or ("write" in found and "record_after" not in found):
+        if self._outdated(found) or ("write" in found and not found.keys() >= _ADDED_LATER):
             return [Fault("the procedures are of an older release, or were installed on an older server")]
         if any(each.named_database for each in found.values()):
             return [
@@ -218,7 +222,24 @@ class Procedures:
                     self._reinstall_steps,
                 )
             ]
-        return self.position_faults()
+        return [*self.position_faults(), *self._named_timer_faults()]
+
+    def _named_timer_faults(self) -> list[Fault]:
+        """Return a fault if the owner lacks the table privileges for named timers, which older releases didn't need."""
+        probe = text(f"CALL {self._name('cancel_named')}('zzol-relay:check', :name, @zzol_check)")
+        try:
+            self._connection.execute(probe, {"name": uuid.uuid4().hex})
+        except DBAPIError as error:
+            if error.connection_invalidated:
+                raise
+            if is_denied(error):
+                steps = (
+                    f"grant the procedures' owner what docs/reference/grants.md lists for {self._tables.scheduled.name}"
+                )
+                return [Fault(f"named timers fail: {_reason(error)}", steps)]
+        finally:
+            self._connection.rollback()
+        return []
 
     def lost_grants(self) -> Fault | None:
         """Return a fault if the owner isn't allowed to execute ``record``, without writing or locking any rows.
@@ -323,7 +344,9 @@ class Procedures:
                 return False
             if (name in WRITE_COPIES and each.version < VERSION) or each.named_database:
                 return True
-            return name in ("cancel", *WRITE_COPIES) and each.body is not None and latest not in each.body
+            return (
+                name in ("cancel", "cancel_named", *WRITE_COPIES) and each.body is not None and latest not in each.body
+            )
 
         return [name for name in (*WRITE_COPIES, *PUBLIC) if name in found and is_outdated(name, found[name])]
 
@@ -388,6 +411,11 @@ def _reason(error: DBAPIError) -> str:
     return str(error.orig.args[-1]) if error.orig else ""
 
 
+def has_spare(name: str) -> bool:
+    """Return whether calls can be redirected from this procedure to a spare copy."""
+    return f"{name}_spare" in WRITE_COPIES
+
+
 def definition(tables: Tables, name: str, *, latest: str, is_mariadb: str) -> str:
     """Return a procedure's definition, without the leading CREATE.
 
@@ -398,11 +426,14 @@ def definition(tables: Tables, name: str, *, latest: str, is_mariadb: str) -> st
     body = body.partition("\nCREATE PROCEDURE")[0]
     used = {each: getattr(tables, each) for each in ("outbox", "channel", "stream", "scheduled", "layout")}
     access = "READS" if name == "position" else "MODIFIES"
+    takes_name = name.startswith("write_named")
     return f"PROCEDURE {full_name(tables, name)}(" + Template(body).substitute(
         {each: f"`{tables.prefix}{each}`" for each in WRITE_COPIES}
         | {each: f"`{table.name}`" for each, table in used.items()},
         latest=latest,
-        text="LONGTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
+        text=_TEXT,
+        name="p_name" if takes_name else "NULL",
+        name_parameter=f" p_name {_TEXT}," if takes_name else "",
         traits=f"{access} SQL DATA SQL SECURITY DEFINER COMMENT 'zzol-relay {VERSION}'",
         detour=redirect_lock(tables, "DATABASE()"),
         token=PROCEDURE_TOKEN.decode(),

@@ -1,8 +1,8 @@
 -- The stored procedures. procedures.py fills in the names that begin with a dollar sign.
 --
--- MySQL cannot replace a procedure, and DROP PROCEDURE also drops its grants. So on MySQL the five that applications
--- call are created once, and what they do must NEVER CHANGE. Events are written by $write, on which nobody needs a grant.
--- Its parameters never change either.
+-- MySQL cannot replace a procedure, and DROP PROCEDURE also drops its grants. So on MySQL those that applications
+-- call are created once, and what they do must NEVER CHANGE. Events are written by $write and $write_named, on which
+-- nobody needs a grant. Their parameters never change either. Both are made from $copy, where $name is NULL for $write.
 --
 -- Names in a body have no database. They mean that of the procedure, also in a dump that is restored under another name.
 -- Each statement that locks an existing row begins with $latest: see on_latest() in foreign_session.py.
@@ -53,13 +53,20 @@ BEGIN
   SET cancelled = ROW_COUNT() = 1;
 END
 
-CREATE PROCEDURE $copy(p_channel $text, p_type $text, p_data $text, p_at DATETIME(6), OUT p_event_id CHAR(36))
+CREATE PROCEDURE $copy(p_channel $text, p_type $text, p_data $text, p_at DATETIME(6),$name_parameter OUT p_event_id CHAR(36))
 $traits
 BEGIN
   DECLARE v_callers_id BIGINT UNSIGNED DEFAULT LAST_INSERT_ID();
   DECLARE v_ordered BOOLEAN DEFAULT LOCATE(':', p_channel) > 0;
   DECLARE v_stream $text DEFAULT SUBSTRING_INDEX(p_channel, ':', 1);
   DECLARE v_key $text DEFAULT SUBSTRING(p_channel, CHAR_LENGTH(v_stream) + 2);
+  DECLARE v_timer $text DEFAULT $name;
+  -- The list of base/events/event.py. Classes such as \p{C} depend on the server's version of Unicode.
+  DECLARE v_unprintable VARCHAR(500) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin DEFAULT CONCAT(
+    '^\\x20|\\x20\\z|[\\x00-\\x1f\\x7f-\\xa0\\xad\\x{600}-\\x{605}\\x{61c}\\x{6dd}\\x{70f}\\x{890}\\x{891}\\x{8e2}',
+    '\\x{1680}\\x{180e}\\x{2000}-\\x{200f}\\x{2028}-\\x{202f}\\x{205f}-\\x{206f}\\x{3000}\\x{e000}-\\x{f8ff}',
+    '\\x{fdd0}-\\x{fdef}\\x{feff}\\x{fff0}-\\x{fffb}\\x{fffe}\\x{ffff}\\x{110bd}\\x{110cd}\\x{13430}-\\x{1343f}',
+    '\\x{1bca0}-\\x{1bca3}\\x{1d173}-\\x{1d17a}\\x{e0000}-\\x{e00ff}\\x{f0000}-\\x{10ffff}]');
   DECLARE v_name, v_stream_key, v_wrong VARCHAR(128) CHARACTER SET ascii COLLATE ascii_bin;
   DECLARE v_limit, v_sequence BIGINT;
   DECLARE v_now DATETIME(6) DEFAULT UTC_TIMESTAMP(6);
@@ -93,16 +100,15 @@ BEGIN
 
   SET v_wrong = CASE
     WHEN v_name IS NULL THEN 'channel: it must begin with the name of a stream, as in room:ABCD'
-    -- The list of base/events/event.py. Classes such as \p{C} depend on the server's version of Unicode.
-    WHEN v_ordered AND (CHAR_LENGTH(v_key) NOT BETWEEN 1 AND 128 OR v_key REGEXP CONCAT(
-        '^\\x20|\\x20\\z|[\\x00-\\x1f\\x7f-\\xa0\\xad\\x{600}-\\x{605}\\x{61c}\\x{6dd}\\x{70f}\\x{890}\\x{891}\\x{8e2}',
-        '\\x{1680}\\x{180e}\\x{2000}-\\x{200f}\\x{2028}-\\x{202f}\\x{205f}-\\x{206f}\\x{3000}\\x{e000}-\\x{f8ff}',
-        '\\x{fdd0}-\\x{fdef}\\x{feff}\\x{fff0}-\\x{fffb}\\x{fffe}\\x{ffff}\\x{110bd}\\x{110cd}\\x{13430}-\\x{1343f}',
-        '\\x{1bca0}-\\x{1bca3}\\x{1d173}-\\x{1d17a}\\x{e0000}-\\x{e00ff}\\x{f0000}-\\x{10ffff}]'))
+    WHEN v_ordered AND (CHAR_LENGTH(v_key) NOT BETWEEN 1 AND 128 OR v_key REGEXP v_unprintable)
       THEN 'channel: its key needs 1 to 128 printable characters, without spaces at the ends'
     -- Without strict mode, the server has put ???? for an emoji. Only this variable still has the caller's value.
     WHEN @@character_set_results IN ('utf8', 'utf8mb3') AND LOCATE('????', v_key)
       THEN 'channel: the character set utf8 has turned a character of its key into ????. Connect with utf8mb4'
+    WHEN v_timer IS NOT NULL AND (CHAR_LENGTH(v_timer) NOT BETWEEN 1 AND 128 OR v_timer REGEXP v_unprintable)
+      THEN 'name: use 1 to 128 printable characters, without spaces at the ends'
+    WHEN @@character_set_results IN ('utf8', 'utf8mb3') AND LOCATE('????', v_timer)
+      THEN 'name: the character set utf8 has turned one of its characters into ????. Connect with utf8mb4'
     WHEN p_type IS NULL OR p_type NOT REGEXP '^[A-Za-z0-9][A-Za-z0-9._-]{0,127}\\z'
       THEN 'type: use 1 to 128 ASCII letters, digits, ".", "_" and "-", and begin with a letter or digit'
     WHEN v_stream_key IS NULL THEN CONCAT('unknown stream ', v_name, '. Run "zzol-relay sql-api install"')
@@ -141,7 +147,7 @@ BEGIN
       DO LAST_INSERT_ID(v_callers_id);
       RESIGNAL;
     END;
-    IF v_ordered THEN
+    IF v_ordered AND v_timer IS NULL THEN
       -- This locks the channel until the commit. A scheduled event gets no sequence yet.
       $latest INSERT INTO $channel (channel, last_sequence) VALUES (p_channel, LAST_INSERT_ID(p_at IS NULL))
         ON DUPLICATE KEY UPDATE last_sequence = LAST_INSERT_ID(last_sequence + (p_at IS NULL));
@@ -152,6 +158,21 @@ BEGIN
           occurred_at, status, retry_count, due_at, claim_token, replays, created_at)
         VALUES (UNHEX(v_id), v_stream_key, p_channel, v_sequence, v_sequence - 1, p_type, 1, p_data,
           v_now, 'PENDING', 0, v_now, '$token', 0, v_now);
+    ELSEIF v_timer IS NOT NULL THEN
+      BEGIN
+        -- As in outbox/scheduled/sql/named.py. This locks the name's row, and not the channel.
+        DECLARE EXIT HANDLER FOR 1048 SIGNAL SQLSTATE '45000'
+          SET MESSAGE_TEXT = 'zzol-relay: name: it has the same hash as another waiting timer. Use a different name';
+        $latest INSERT INTO $scheduled (id, name, event_id, stream_key, channel, event_type, schema_version, payload,
+            occurred_at, due_at, created_at)
+          VALUES (-1 - CAST(CONV(LEFT(SHA2(CONCAT(p_channel, '\n', v_timer), 256), 15), 16, 10) AS SIGNED), v_timer,
+            UNHEX(v_id), v_stream_key, p_channel, p_type, 1, p_data, p_at, GREATEST(p_at, v_now), v_now)
+          ON DUPLICATE KEY UPDATE
+            channel = IF(ended_at IS NOT NULL OR (channel = p_channel AND name = v_timer), p_channel, NULL),
+            name = v_timer, event_id = UNHEX(v_id), stream_key = v_stream_key, event_type = p_type, schema_version = 1,
+            payload = p_data, correlation_id = NULL, causation_id = NULL, traceparent = NULL, occurred_at = p_at,
+            due_at = GREATEST(p_at, v_now), created_at = v_now, ended_at = NULL, last_error = NULL;
+      END;
     ELSE
       INSERT INTO $scheduled (event_id, stream_key, channel, event_type, schema_version, payload, occurred_at, due_at,
           created_at)
@@ -220,4 +241,52 @@ BEGIN
   ELSE
     CALL $write_spare(channel, type, data, v_at, event_id);
   END IF;
+END
+
+CREATE PROCEDURE $record_named(channel $text, type $text, data $text, seconds $text, name $text, OUT event_id CHAR(36))
+$traits
+BEGIN
+  DECLARE v_at DATETIME(6);
+  DECLARE EXIT HANDLER FOR 1305, 1370 CALL $write_named_spare(channel, type, data, v_at, name, event_id);
+  IF name IS NULL THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'zzol-relay: name: pass the name of the timer, not NULL';
+  END IF;
+  IF seconds REGEXP '^[-+]?([0-9]{1,30}([.][0-9]*)?|[.][0-9]+)([eE][-+]?[0-9]{1,2})?\\z' THEN
+    IF seconds + 0 <= 100 * 365 * 86400 THEN
+      SET v_at = UTC_TIMESTAMP(6) + INTERVAL ROUND(GREATEST(seconds + 0, 0) * 1000000) MICROSECOND;
+    END IF;
+  END IF;
+  IF v_at IS NULL THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'zzol-relay: seconds: pass a number such as 30 or 0.5, up to 100 years';
+  END IF;
+  IF IS_FREE_LOCK($detour) THEN
+    CALL $write_named(channel, type, data, v_at, name, event_id);
+  ELSE
+    CALL $write_named_spare(channel, type, data, v_at, name, event_id);
+  END IF;
+END
+
+CREATE PROCEDURE $cancel_named(channel $text, name $text, OUT cancelled BOOLEAN)
+$traits
+BEGIN
+  DECLARE v_channel $text DEFAULT channel;
+  DECLARE v_name $text DEFAULT name;
+  IF COALESCE(CHAR_LENGTH(v_channel), 0) NOT BETWEEN 1 AND 193 OR COALESCE(CHAR_LENGTH(v_name), 0) NOT BETWEEN 1 AND 128 THEN
+    SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'zzol-relay: name: pass the channel and the name of a timer';
+  END IF;
+  IF @@character_set_results IN ('utf8', 'utf8mb3') AND LOCATE('????', CONCAT(v_channel, ' ', v_name)) THEN
+    SIGNAL SQLSTATE '45000'
+      SET MESSAGE_TEXT = 'zzol-relay: name: the character set utf8 has turned a character into ????. Connect with utf8mb4';
+  END IF;
+  -- As in outbox/scheduled/sql/named.py. A name without a row gets one that has already ended, which locks no gap.
+  $latest INSERT INTO $scheduled (id, name, event_id, stream_key, channel, event_type, schema_version, payload,
+      occurred_at, created_at, ended_at)
+    VALUES (-1 - CAST(CONV(LEFT(SHA2(CONCAT(v_channel, '\n', v_name), 256), 15), 16, 10) AS SIGNED), v_name,
+      UNHEX(LEFT(SHA2(CONCAT(UUID(), RAND()), 256), 32)), '', v_channel, '', 1, 'null',
+      UTC_TIMESTAMP(6), UTC_TIMESTAMP(6), UTC_TIMESTAMP(6))
+    ON DUPLICATE KEY UPDATE
+      due_at = IF($scheduled.channel = v_channel AND $scheduled.name = v_name, NULL, due_at),
+      ended_at = IF(due_at IS NULL, COALESCE(ended_at, UTC_TIMESTAMP(6)), ended_at);
+  -- Only an upsert that has changed an existing row counts as 2.
+  SET cancelled = ROW_COUNT() = 2;
 END

@@ -12,6 +12,7 @@ from sqlalchemy import Connection, Table, insert, literal, select, update
 from sqlalchemy.dialects import sqlite
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
+from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import error_code
 from zzol_relay.base.database.connections.one_trip import Sql, change_in_one_trip, in_one_trip
@@ -31,12 +32,16 @@ _COPIED = (
 _TIMEOUT_ERROR_CODES = (1205, 1969, 3024)
 _NOWAIT_ERROR_CODES = (1205, 3572)
 
+Lane = str | int
+"""The events that wait together if one is locked: a channel with a key, or the row ID of an unordered event."""
+
 
 class ScheduledEventError(RelayError):
     """A scheduled event can't be recorded because its ID or sequence number is already in the outbox."""
 
-    def __init__(self, event_id: uuid.UUID, reason: str) -> None:
+    def __init__(self, row_id: int, event_id: uuid.UUID, reason: str) -> None:
         super().__init__(reason)
+        self.row_id = row_id
         self.event_id = event_id
 
 
@@ -49,6 +54,10 @@ class _Due(NamedTuple):
     @property
     def ordered(self) -> bool:
         return ":" in self.channel
+
+    @property
+    def lane(self) -> Lane:
+        return self.channel if self.ordered else self.id
 
 
 class DueEvents:
@@ -68,19 +77,24 @@ class DueEvents:
         self._channels = database.tables.channel
         self._outbox = database.tables.outbox
         c = self._t.c
-        chosen = select(c.id, c.channel, c.event_id, c.stream_key).where(c.due_at <= utc_now())
+        chosen = select(c.id, c.channel, c.event_id, c.stream_key, c.last_error).where(c.due_at <= utc_now())
         self._due = chosen.order_by(c.due_at, c.id).limit(BATCH)
 
-    def record(self, excluded: Collection[str]) -> tuple[int, set[str]]:
-        """Record a batch of due events, ignoring the ``excluded`` channels.
+    def record(self, excluded: Collection[Lane]) -> tuple[int, set[Lane]]:
+        """Record a batch of due events, ignoring the ``excluded`` lanes.
 
-        Locked channels and events are skipped, so another open transaction delays only its own channels and can't
+        Locked channels and events are skipped, so another open transaction delays only its own lanes and can't
         deadlock with this one.
 
-        Returns the number of events recorded and the channels that were skipped. Raises ``ScheduledEventError`` if the
+        Returns the number of events recorded and the lanes that were skipped. Raises ``ScheduledEventError`` if the
         outbox rejects an event.
         """
-        due = self._read(self._due.where(self._t.c.channel.not_in(excluded)) if excluded else self._due)
+        chosen = self._due
+        if excluded:
+            channels = [lane for lane in excluded if isinstance(lane, str)]
+            row_ids = [lane for lane in excluded if isinstance(lane, int)]
+            chosen = chosen.where(self._t.c.channel.not_in(channels), self._t.c.id.not_in(row_ids))
+        due = self._read(chosen)
         unrecorded = self._record(due)
         skipped = {each.channel for each in unrecorded if each.ordered}
         missing = self._without_counter(skipped) if skipped else set()
@@ -90,7 +104,7 @@ class DueEvents:
             counters = insert(self._channels).values(rows).prefix_with("IGNORE", dialect="mysql")
             change_in_one_trip(self._db, "scheduled", counters)
             unrecorded = self._record(unrecorded)
-        return len(due) - len(unrecorded), {each.channel for each in unrecorded}
+        return len(due) - len(unrecorded), {each.lane for each in unrecorded}
 
     def _without_counter(self, channels: set[str]) -> set[str]:
         """Return the channels that have no counter row, even in an open transaction, for which an INSERT would wait."""
@@ -139,7 +153,10 @@ class DueEvents:
         return {row.channel: row.last_sequence for row in self._db.read("scheduled", chosen)}
 
     def postpone(self, error: ScheduledEventError, seconds: float) -> None:
-        waiting = update(self._t).where(self._t.c.event_id == error.event_id.bytes, self._t.c.ended_at.is_(None))
+        c = self._t.c
+        waiting = update_by_key(self._t).where(
+            c.id == error.row_id, c.event_id == error.event_id.bytes, c.ended_at.is_(None)
+        )
         later = waiting.values(due_at=from_now(seconds), last_error=str(error)[:MAX_ERROR])
         change_in_one_trip(self._db, "scheduled", later)
 
@@ -147,6 +164,9 @@ class DueEvents:
         due = []
         for row in self._db.read("scheduled", chosen):
             event_id = uuid.UUID(bytes=bytes(row.event_id))
+            if IN_OUTBOX in (row.last_error or ""):
+                # Don't try again. That would succeed a day late, once the cleanup has deleted the other event.
+                raise ScheduledEventError(row.id, event_id, row.last_error)
             due.append(_Due(row.id, row.channel, event_id, self._key_of(row.channel, event_id) or row.stream_key))
         return due
 
@@ -180,12 +200,12 @@ class DueEvents:
                 f"the counter of {event.channel} in {self._channels.name} is behind the outbox. Set last_sequence to"
                 " the highest sequence among the channel's events"
             )
-        return ScheduledEventError(event.event_id, reason)
+        return ScheduledEventError(event.id, event.event_id, reason)
 
     def _record_on_server(self, connection: Connection, due: Sequence[_Due], first: Sequence[Sql]) -> list[_Due]:
-        by_lane: dict[object, list[_Due]] = {}
+        by_lane: dict[Lane, list[_Due]] = {}
         for each in due:
-            by_lane.setdefault(each.channel if each.ordered else each.id, []).append(each)
+            by_lane.setdefault(each.lane, []).append(each)
         lanes = {f"@zzol_{number}": events for number, events in enumerate(by_lane.values())}
         _, skipped = in_one_trip(connection, [*first, *self._statements(lanes)])[-1]
         return [each for events, flag in zip(lanes.values(), skipped, strict=True) if flag for each in events]
@@ -266,5 +286,5 @@ class DueEvents:
 
 
 def _is_row_of(event: _Due) -> str:
-    """Return a SQL condition that matches both row ID and event ID, because a lossy failover can reuse row IDs."""
+    """Return a SQL condition that matches both row ID and event ID, because names and failovers reuse row IDs."""
     return f"id = {event.id} AND event_id = x'{event.event_id.hex}'"

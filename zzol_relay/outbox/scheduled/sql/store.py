@@ -2,36 +2,27 @@
 
 from __future__ import annotations
 
+import functools
 import uuid
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import orjson
-from sqlalchemy import (
-    ColumnElement,
-    Connection,
-    DateTime,
-    Row,
-    Table,
-    Update,
-    bindparam,
-    case,
-    func,
-    literal,
-    select,
-    update,
-)
+from sqlalchemy import ColumnElement, Connection, DateTime, Row, Table, Update, bindparam, case, func, literal, select
 from sqlalchemy.exc import IntegrityError, StatementError
 
+from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.foreign_session import on_latest
 from zzol_relay.base.database.connections.lookups import Level
 from zzol_relay.base.database.connections.one_trip import change_in_one_trip
 from zzol_relay.base.database.dialect import seconds_since, utc_after, utc_now
 from zzol_relay.base.database.tables import Tables
+from zzol_relay.base.events.event import Event
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.repeated_ids import repeated_timer_id
+from zzol_relay.outbox.scheduled.sql.named import NamedTimers
 from zzol_relay.outbox.sql.prepared import PreparedSql
 
 
@@ -45,28 +36,47 @@ class ScheduledStore:
         self._db = database
         tables = tables or database.tables
         t = self._t = tables.scheduled
+        outbox = tables.outbox
         self._find = PreparedSql(select(t.c.id).where(t.c.event_id == bindparam("event"), t.c.ended_at.is_(None)))
         self._cancel = PreparedSql(_end(t, bindparam("row"), bindparam("event")))
-        self._insert_after = _insert_due(t, utc_after(bindparam("at")))
-        self._insert_at = _insert_due(t, bindparam("at", type_=DateTime()))
+        self._in_outbox = PreparedSql(select(outbox.c.id).where(outbox.c.event_id == bindparam("event")))
+        self._insert = {
+            kind: PreparedSql(t.insert().values(created_at=utc_now(), due_at=due)) for kind, due in _due_times().items()
+        }
+
+    @functools.cached_property
+    def _named(self) -> NamedTimers:
+        return NamedTimers(self._t, _due_times(), is_sqlite=self._db.is_sqlite)
+
+    def refuse_recorded_id(self, connection: Connection, event: Event) -> None:
+        """Raise ``InvalidEventError`` if the outbox already has the event's ID, and would reject it once it is due."""
+        assert event.event_id is not None
+        if self._look_up(connection, self._in_outbox, {"event": event.event_id.bytes}, "READ UNCOMMITTED") is not None:
+            raise repeated_timer_id(event, "was recorded or scheduled before")
 
     def add(self, connection: Connection, row: OutgoingEvent, at: datetime | timedelta) -> None:
         """Schedule an event that already has its ID and timestamp.
 
         Raises ``InvalidEventError`` if an event with the same ID was scheduled before.
         """
-        values = scheduled_values(row)
+        kind, value = _at_parameter(at)
         try:
-            if isinstance(at, timedelta):
-                self._insert_after.execute(connection, {**values, "at": round(at.total_seconds() * 1e6)})
-            else:
-                self._insert_at.execute(connection, {**values, "at": _utc(at)})
+            self._insert[kind].execute(connection, {**scheduled_values(row), "at": value})
         except StatementError as error:
             # Keep the payload, which is one of the parameters, out of the application's logs.
             error.hide_parameters = True
             if isinstance(error, IntegrityError):
                 raise repeated_timer_id(row.event, "was scheduled before") from error
             raise
+
+    def replace(self, connection: Connection, row: OutgoingEvent, at: datetime | timedelta, name: str) -> None:
+        """Like ``add``, but the event takes the place of its channel's timer with this name, if there is one."""
+        kind, value = _at_parameter(at)
+        self._named.replace(connection, kind, {**scheduled_values(row), "at": value, "name": name})
+
+    def cancel_named(self, connection: Connection, channel: str, name: str) -> bool:
+        """Cancel the channel's timer with this name. Returns False if none is waiting."""
+        return self._named.cancel(connection, channel, name)
 
     def cancel(self, connection: Connection, event_id: uuid.UUID) -> bool:
         """Cancel an event. Returns False if it is not scheduled.
@@ -102,16 +112,18 @@ class ScheduledStore:
         return change_in_one_trip(self._db, "cancel", cancel, audit)[0] == 1
 
     def waiting(self, search: str, offset: int, limit: int) -> Sequence[Row[Any]]:
-        """List waiting events by due time, without payloads. ``search`` is a channel, type or event ID, or empty."""
+        """List waiting events by due time, without payloads. ``search`` is a channel, type, name or event ID."""
         c = self._t.c
         late = seconds_since(c.due_at).label("late")
-        chosen: Any = select(c.event_id, c.channel, c.event_type, c.due_at, c.created_at, c.last_error, late)
+        chosen: Any = select(c.event_id, c.channel, c.event_type, c.name, c.due_at, c.created_at, c.last_error, late)
         if search:
             try:
-                chosen = chosen.where(c.event_id == uuid.UUID(search).bytes)
+                matches = c.event_id == uuid.UUID(search).bytes
             except ValueError:
                 # MySQL refuses to compare non-ASCII text with an ASCII column.
-                chosen = chosen.where((c.channel == search) | (c.event_type == (search if search.isascii() else "")))
+                matches = (c.channel == search) | (c.event_type == (search if search.isascii() else ""))
+            # A name can look like an event ID.
+            chosen = chosen.where(matches | (c.name == search))
         chosen = chosen.where(c.due_at.is_not(None)).order_by(c.due_at, c.id).offset(offset).limit(limit)
         return self._db.run("scheduled", lambda connection: connection.execute(chosen).all())
 
@@ -135,19 +147,28 @@ def scheduled_values(row: OutgoingEvent) -> dict[str, Any]:
 
 
 def _end(scheduled: Table, row_id: object, event_id: object) -> Update:
-    """Return the statement that cancels an event. Both IDs must match, because a lossy failover can reuse row IDs."""
+    """Return the statement that cancels an event. Both IDs must match, since named timers and failovers reuse rows."""
     c = scheduled.c
-    end = update(scheduled).where(c.id == row_id, c.event_id == event_id, c.ended_at.is_(None))
     # Force the primary key. Any other index would be locked before the row, and could lock a gap.
-    for dialect in ("mysql", "mariadb"):
-        end = end.with_hint("FORCE INDEX (PRIMARY)", dialect_name=dialect)
+    end = update_by_key(scheduled).where(c.id == row_id, c.event_id == event_id, c.ended_at.is_(None))
     return end.values(due_at=None, ended_at=utc_now())
 
 
-def _insert_due(scheduled: Table, due: ColumnElement[Any]) -> PreparedSql:
+def _due_times() -> dict[type, ColumnElement[Any]]:
+    """Return the expression for the due time, for each type that ``at`` can have."""
+    asked: dict[type, ColumnElement[Any]] = {
+        timedelta: utc_after(bindparam("at")),
+        datetime: bindparam("at", type_=DateTime()),
+    }
     # Replace a past due time with the current time, because the wake query only sees rows that became due recently.
-    now_or_later = case((due > utc_now(), due), else_=utc_now())
-    return PreparedSql(scheduled.insert().values(created_at=utc_now(), due_at=now_or_later))
+    return {kind: case((due > utc_now(), due), else_=utc_now()) for kind, due in asked.items()}
+
+
+def _at_parameter(at: datetime | timedelta) -> tuple[type, int | datetime]:
+    """Return the key in ``_due_times``, and the value for that expression."""
+    if isinstance(at, timedelta):
+        return timedelta, round(at.total_seconds() * 1e6)
+    return datetime, _utc(at)
 
 
 def _utc(moment: datetime) -> datetime:
