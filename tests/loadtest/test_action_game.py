@@ -139,7 +139,7 @@ async def play(player):
         player.room["locked"] = True
         await player.rpc("lock out")
 """
-    answer = await arena.play(file, "--seconds 10")
+    answer = await arena.play(file, "--seconds 10 --threshold errors<50%")
     assert answer.code == 0, answer.err
     assert re.search(r"Passed.* 3 of 3 players were disconnected for up to .* inputs were redirected", answer.err)
     assert answer.json["latency_ms"]["silence"]["p50"] > 5000

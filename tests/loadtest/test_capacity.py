@@ -73,12 +73,9 @@ def test_an_accident_is_repeated_although_larger_steps_have_failed_too():
             assert capacity / 1.15 <= bounds_of(trials).passing <= capacity
 
 
-@pytest.mark.parametrize(("thresholds", "warns"), [((), False), (("p95<1s",), True), (("p95<1s", "errors<5%"), False)])
-def test_the_capacity_search_warns_if_no_threshold_limits_errors(thresholds, warns, capsys):
-    capacity = search(lambda result: None, *thresholds)
-    single_run = capacity.best.result
-    for report in (capsys.readouterr().out, render_capacity(capacity), capacity.as_json(), single_run.as_json()):
-        assert ("Add --threshold" in str(report)) == warns
+@pytest.mark.parametrize(("thresholds", "limit"), [((), "1"), (("p95<1s",), "1"), (("p95<1s", "errors<5%"), "5")])
+def test_the_capacity_search_always_limits_errors(thresholds, limit):
+    assert search(lambda result: None, *thresholds).conditions.endswith(f" and errors < {limit} %")
 
 
 @pytest.mark.parametrize("threshold", ["p95<2s", "p95<1ms"])
@@ -103,7 +100,7 @@ def test_the_result_is_one_sentence():
         "Holds 50 players in 10 rooms with p95 < 250 ms and errors < 1 %; at 55 players, tap.p95 was 1,002 ms."
     )
     assert len({step.result.plan.prefix for step in capacity.steps}) == len(capacity.steps)
-    assert render_capacity(capacity).count("<svg") == 3
+    assert render_capacity(capacity).count('"wide"><svg') == 3
 
 
 def test_the_maximum_is_never_exceeded_and_is_only_a_lower_bound():
@@ -177,11 +174,13 @@ def test_a_target_that_dies_ends_the_search_and_keeps_the_steps_that_passed():
     assert [(step.rooms, not step.failure) for step in capacity.steps] == [(4, True), (8, True), (16, False)]
 
 
-def test_errors_that_no_threshold_limits_are_in_the_headline():
+def test_errors_within_their_threshold_are_in_the_headline():
     def refuse(result):
         result.add(3, meter_with({}, errors=result.measured.requests, refused=result.measured.requests))
 
-    assert search(refuse, "p95<2s", max_rooms=16).headline.endswith(" The error rate at 80 players was 50 %.")
+    assert search(refuse, "p95<2s", "errors<60%", max_rooms=16).headline.endswith(
+        " The error rate at 80 players was 50 %."
+    )
 
 
 def test_a_busy_load_generator_is_noticed_if_a_step_ends_in_its_ramp_up():

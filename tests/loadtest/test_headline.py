@@ -32,7 +32,7 @@ def result_with(errors_by_second, *thresholds, **more):
     ],
 )
 def test_the_headline_says_which_errors_coincide_with_a_fault(errors, sentence):
-    headline = result_with(errors).headline
+    headline = result_with(errors, "errors<5%").headline
     assert sentence in headline
     assert headline.count("%") == 1
 

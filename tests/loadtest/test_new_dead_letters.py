@@ -11,6 +11,7 @@ from zzol_relay import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.loadtest.game import session
+from zzol_relay.loadtest.game.player_group import Played
 
 pytestmark = pytest.mark.load
 
@@ -22,32 +23,44 @@ def database(sqlite_engine):
 
 @pytest.fixture
 def run(sqlite_url, monkeypatch):
-    def run_with(during_load):
-        def load(result, *rest):
+    def run_with(during_load, *thresholds):
+        def load(result, groups, watcher, game):
+            game._played.append(Played({"room:A", "B"}, set(), set()))
             result.total.counts.update(sent=1, acknowledged=1, delivered=1)
             return Mock(run=during_load)
 
         monkeypatch.setattr(session, "Script", Mock())
         monkeypatch.setattr(session, "start_scripted_players", MagicMock())
         monkeypatch.setattr(session, "Load", load)
-        return session.run(plan_with(script="players.py", settings=Settings(database_url=sqlite_url)), Mock())
+        plan = plan_with(*thresholds, script="players.py", settings=Settings(database_url=sqlite_url))
+        return session.run(plan, Mock())
 
     return run_with
 
 
-def add_dead_letter(database, entry_id):
+def add_dead_letter(database, entry_id, channel="room:A"):
     now = datetime.datetime.now(datetime.UTC).replace(tzinfo=None)
-    row = {"consumer": "payout", "stream_key": "room", "entry_id": entry_id, "channel": "room:A", "fields": b""}
+    row = {"consumer": "payout", "stream_key": "room", "entry_id": entry_id, "channel": channel, "fields": b""}
     row |= {"status": Status.DEAD_LETTER.value, "deliveries": 1, "replays": 0, "created_at": now, "updated_at": now}
     with database.engine.begin() as connection:
         connection.execute(insert(database.tables.inbox_dead_letter), row)
 
 
-def test_new_dead_letters_are_reported_but_do_not_fail_the_run(run, database):
+@pytest.mark.parametrize(
+    ("channel", "thresholds", "headline"),
+    [
+        ("room:A", (), "Failed: 1 dead letter."),
+        ("room:B", (), "Failed: 1 dead letter."),
+        ("room:A", ("dead_letters<=1",), "Passed"),
+        ("room:A", ("dead_letters<1",), "Failed: missed the threshold dead_letters < 1 (dead_letters was 1)."),
+        ("room:C", (), "1 new dead letter appeared in channels that no player used."),
+    ],
+)
+def test_new_dead_letters_in_the_channels_of_the_players_fail_the_run(channel, thresholds, headline, run, database):
     add_dead_letter(database, "1-0")
-    result = run(lambda: add_dead_letter(database, "2-0"))
-    assert result.passed
-    assert "1 new dead letter appeared" in result.headline
+    result = run(lambda: add_dead_letter(database, "2-0", channel), *thresholds)
+    assert headline in result.headline
+    assert result.passed == (not headline.startswith("Failed"))
 
 
 def test_unreadable_dead_letters_do_not_fail_the_run(run, database):

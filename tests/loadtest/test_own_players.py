@@ -363,7 +363,7 @@ async def play(player):
     assert ("The address has worked before" in answer.err, "Is --target" in answer.err) == (True, False), answer.err
 
 
-async def test_errors_are_in_the_headline_and_fail_only_a_threshold(play, tmp_path):
+async def test_errors_are_in_the_headline_even_if_a_threshold_allows_them(play, tmp_path):
     async def rpc(client, method, data):
         if method == "bug":
             raise RuntimeError("a bug")
@@ -380,7 +380,7 @@ async def play(player):
                 pass
         await player.publish({"x": 1})
 """
-    answer = await play(JOIN + turn, rpc=rpc)
+    answer = await play(JOIN + turn, "--threshold errors<50%", rpc=rpc)
     assert answer.code == 0, answer.err
     assert "The error rate was 40 % (6 errors in 15 requests)." in answer.err
 
@@ -406,7 +406,7 @@ async def play(player):
     if CALLS:
         await player.rpc(*CALLS.pop(0))
 """
-    answer = await play(JOIN + turn, "--players 1 --seconds 3 --html report.html", rpc=rpc)
+    answer = await play(JOIN + turn, "--players 1 --seconds 3 --threshold errors<50% --html report.html", rpc=rpc)
     assert (answer.code, answer.json["error_percent"] > 0) == (0, True), answer.err
     # The player starts a moment after the load, so its last turn may fall after the end.
     planned = answer.json["turns"]["planned"]
@@ -431,7 +431,7 @@ async def play(player):
             if player.seat == 0:
                 raise
 """
-    answer = await play(JOIN + turn)
+    answer = await play(JOIN + turn, "--threshold errors<60%")
     assert answer.code == 0, answer.err
     assert "The error rate was 50 % (3 errors in 6 requests)." in answer.err
 

@@ -52,7 +52,7 @@ async def test_the_terminal_shows_refusals_apart_from_errors(result, capsys):
 
 async def test_the_page_shows_refusals_apart_from_errors(result):
     page = render(result)
-    assert '<td class="bad">2</td><td>3</td>' in page
+    assert 'class="bad">2</td><td data-label="refused">3</td>' in page
     assert "<td>refusals</td><td>3 × players.py:3: not your turn" in page
     assert page.count("not your turn") == 1
 

@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 from playwright.sync_api import sync_playwright
 
+from tests.loadtest.measurements import result_of
 from tests.support.browser import launch_options
 from zzol_relay.loadtest.page import render
 from zzol_relay.loadtest.plan import LoadPlan
@@ -41,6 +42,17 @@ def test_no_tile_stands_alone(page, width):
     rows = Counter(box["top"] for box in page.locator(".verdict div").evaluate_all(BOXES))
     assert min(rows.values()) > 1
     assert page.evaluate("document.documentElement.scrollWidth") <= width
+
+
+def test_a_phone_shows_every_chart_and_figure_without_scrolling_sideways(page):
+    result = result_of("3s:4 25s:4 2s:6 2s:2 8s:2", errors=dict.fromkeys(range(28, 40), 100))
+    phone = page.context.browser.new_page(viewport={"width": 360, "height": 800})
+    phone.set_content(render(result))
+    overflows = phone.locator(".card").evaluate_all("all => all.map(each => each.scrollWidth - each.clientWidth)")
+    assert set(overflows) == {0}
+    (label,) = phone.locator("svg:visible .band").last.evaluate_all(BOXES)
+    assert label["height"] >= 9
+    phone.close()
 
 
 def test_a_log_is_folded_away_until_it_is_asked_for(page):

@@ -77,7 +77,7 @@ async def test_each_flaw_is_found_and_refusals_are_none(relay, tmp_path):
     assert "Failed: 2 deliveries lost, 2 deliveries duplicated" in answer.err
     (report,) = tmp_path.glob("loadtest-*.html")
     page = report.read_text()
-    assert page.count("<svg") == 6
+    assert page.count('"wide"><svg') == 6
     assert "&lt;script&gt;busy" in page
     for secret in ("<script", "\x1b", "hush-hush", KEY):
         assert secret not in page + answer.err.replace("<script>", "")
@@ -136,7 +136,8 @@ async def test_what_an_overloaded_hub_refuses_is_not_lost(relay, monkeypatch):
     monkeypatch.setattr(Gate, "admit_connection", lambda gate: answers.pop() if answers else True)
     async with serving(relay, publish=publish, messages_per_second=1000) as served:
         answer = await loadtest(f"--target {served.url} --token-key {KEY} --players 3 --publishers 2 --seconds 2")
-    assert (answer.code, answer.json["stranded"], answer.json["recovered"]) == (0, 0, 1), answer.err
+    assert (answer.json["exact"], answer.json["stranded"], answer.json["recovered"]) == (True, 0, 1), answer.err
+    assert "Failed: missed the threshold errors < 1 %" in answer.err
     assert answer.json["taps"]["refused"] > 0
     assert "taps because it was overloaded" in answer.err
     assert "refused 3 connection attempts" in answer.err

@@ -66,7 +66,7 @@ def test_a_short_run_and_its_reports(tmp_path, monkeypatch):
         assert 0 < way["p50"] <= way["p95"] <= way["p99"] <= way["max"]
     assert {"clients", "game-1", "Redis", "database", "worker"} <= set(found["cpu"]) & set(found["rss_mib"])
     html = page.read_text()
-    assert html.count("<svg") == 5
+    assert html.count('"wide"><svg') == 5
     assert "<script" not in html
     assert not re.search(r"(?:src|href)=", html)
     assert found["stolen_cpus"] == pytest.approx(0.25, abs=0.05)

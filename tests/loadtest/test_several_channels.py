@@ -134,6 +134,28 @@ async def play(player):
     assert answer.json["expected"] >= 5 * answer.json["steps"]["play"]["count"]
 
 
+async def test_a_player_moves_from_game_to_game_on_one_connection_and_watches_the_source(play):
+    file = """\
+    player.sources = set()
+    player.watch(lambda data, channel, type: player.sources.add((channel, type, data["in"])), source=True)
+    player.game = "room:lobby"
+
+async def play(player):
+    games = [f"room:{player.seat}-{number}" for number in (0, 1)]
+    previous, player.game = player.game, games[player.game == games[0]]
+    await player.subscribe(player.game)
+    await player.unsubscribe(previous)
+    player.sources.clear()
+    await record(player, previous, "late")
+    await player.publish("hello")
+    await player.wait_for("said")
+    assert player.sources == {(player.game, "said", player.game)}
+"""
+    answer = await play(file, "--seconds 2")
+    assert answer.code == 0, answer.err
+    assert answer.json["steps"]["play"]["count"] > 6
+
+
 @pytest.mark.release
 async def test_a_player_enters_its_personal_channel(play):
     file = """\

@@ -72,7 +72,7 @@ def test_a_long_plateau_does_not_hide_a_slow_spike(capsys):
     print_result(result, stderr=False)
     assert "taps/s" in capsys.readouterr().out
     page = render(result)
-    assert "<td>missed</td>" in page
+    assert ">missed</td></tr>" in page
     assert ">stage 2</text>" in page
 
 

@@ -148,7 +148,9 @@ def loadtest(
     threshold: Annotated[
         list[str] | None,
         Option(
-            metavar="LIMIT", help="A pass condition, such as 'errors<1%', 'p95<100ms' or 'STEP.p99<1s'. Repeatable."
+            metavar="LIMIT",
+            help="A pass condition, such as 'errors<5%', 'dead_letters<=3', 'p95<100ms' or 'STEP.p99<1s'. Repeatable."
+            " Default: 'errors<1%' outside faults, and no dead letters.",
         ),
     ] = None,
     ramp_up: Annotated[

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -22,6 +23,7 @@ _Lines = Mapping[str, Sequence[_Point]]
 _MIN_MS = 0.1
 _QUANTILES = (0.0, 0.25, 0.5, 0.75, 0.9, 0.95, 0.99, 0.995, 0.999)
 _WIDTH = 900
+_PHONE_WIDTH = 380
 _MARGIN = 12
 _AXIS = 100
 """Maximum width taken up by the y-axis and the margins."""
@@ -55,6 +57,7 @@ def line_chart(
     text: str,
     grid: str,
     colors: Sequence[str],
+    width: int = _WIDTH,
     **options: Any,
 ) -> str:
     """Render a line chart as SVG.
@@ -84,14 +87,14 @@ def line_chart(
     legend_columns = options.pop("legend_columns", len(lines) + 1)
     show_dots = options.pop("show_dots", False)
     xs = [*marks[1], *(x for points in lines.values() for x, _ in points)]
-    placed = _place(labels, xs)
+    placed = _place(labels, xs, width - _AXIS)
     label_rows = len({label.row for label in placed})
     rows = label_rows + bool(bands)
     if rows:
         options["height"] += rows * _ROW
         options["margin_top"] = _MARGIN + rows * _ROW
     plot = XY(
-        style=style, js=[], disable_xml_declaration=True, show_dots=show_dots, width=_WIDTH, legend_at_bottom=True,
+        style=style, js=[], disable_xml_declaration=True, show_dots=show_dots, width=width, legend_at_bottom=True,
         legend_at_bottom_columns=legend_columns, legend_box_size=10, margin=_MARGIN, margin_bottom=bottom,
         stroke_style={"width": 2.5, "linejoin": "round"}, no_data_text="nothing measured", range=y_range, **options,
     )  # fmt: skip
@@ -152,20 +155,21 @@ def _draw(
     # Use the page's CSS variables so that the colors follow light and dark mode.
     colors = [*(f"var(--c{1 + index % 6})" for index in range(len(measured))), "var(--cm)"]
     marks = ("fault", [x for fault in faults for x in (fault.began, fault.ended)])
-    svg = line_chart(
-        measured, y_range=y_range, marks=marks, labels=[(fault.name, fault.began) for fault in faults],
+    draw = functools.partial(
+        line_chart, measured, y_range=y_range, marks=marks, labels=[(fault.name, fault.began) for fault in faults],
         text="var(--quiet)", grid="var(--line)", colors=colors, height=320, y_labels=y_labels,
         **{"x_title": "seconds", **options},
     )  # fmt: skip
+    # Scaling the wide chart down to a phone would make its text unreadable, so the page has both.
+    narrow = draw(width=_PHONE_WIDTH, legend_columns=1, height=220 + 22 * len(measured), truncate_label=-1)
     # This is safe because pygal escapes its input.
-    return Markup(svg)  # noqa: S704
+    return Markup(f'<div class="narrow">{narrow}</div><div class="wide">{draw()}</div>')  # noqa: S704
 
 
-def _place(labels: Sequence[tuple[str, float]], xs: Sequence[float]) -> list[_Label]:
+def _place(labels: Sequence[tuple[str, float]], xs: Sequence[float], room: float) -> list[_Label]:
     """Put each label in the lowest row where it fits, right-aligning those that would overflow the chart."""
     if not labels:
         return []
-    room = _WIDTH - _AXIS
     first = min(xs)
     span = (max(xs) - first) or 1.0
     placed = []

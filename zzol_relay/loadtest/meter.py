@@ -40,7 +40,9 @@ class Meter:
     refusals: Counter[str] = dataclasses.field(default_factory=Counter)
     """The part of ``errors`` that the game refused under its rules."""
     load_began: float | None = None
-    """The load's start in ``time.monotonic()`` time. Set only in runs with stages, which need ``by_start``."""
+    """The load's start in ``time.monotonic()`` time, which ``by_start`` needs."""
+    splits_latencies: bool = True
+    """Whether ``by_start`` has latencies too. They cost CPU for each delivery, and only stages need them."""
     by_start: defaultdict[int, Meter] = dataclasses.field(default_factory=lambda: defaultdict(Meter))
     """A copy of the operations' outcomes and latencies, by the second of the load in which each operation began."""
 
@@ -53,7 +55,7 @@ class Meter:
     def record_latency(self, metric: str, began: float, ended: float) -> None:
         seconds = ended - began
         self.took[metric].add(seconds)
-        if second := self._second_of(began):
+        if self.splits_latencies and (second := self._second_of(began)):
             second.took[metric].add(seconds)
 
     def _second_of(self, began: float) -> Meter | None:

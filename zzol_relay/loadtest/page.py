@@ -45,7 +45,7 @@ def render(result: Result) -> str:
         def of(name: str) -> list[tuple[float, float | None]]:
             return over_time(lambda meter, span: meter.counts[name] / len(span))
 
-        return {label: of(name) for name, label in names.items() if result.total.counts[name]}
+        return {label: of(name) for name, label in names.items() if any(meter.counts[name] for meter in meters)}
 
     marks = [FaultMark(kind, at, over) for kind, at, over in result.faults]
     bands = [(f"stage {each.stage.number}", each.stage.start, each.end) for each in result.stages]
@@ -56,8 +56,11 @@ def render(result: Result) -> str:
     distributions = {
         label: took[metric].percentile for label, metric in result.distribution_metrics.items() if took.get(metric)
     }
+    for meter in meters:
+        meter.counts["refused"] -= meter.counts["internal errors"]
+    outcomes = INPUT_OUTCOMES | {"internal errors": "with an internal error"}
     inputs = rates(
-        **{name: f"{result.input_name} {label}" for name, label in INPUT_OUTCOMES.items()},
+        **{name: f"{result.input_name} {label}" for name, label in outcomes.items()},
         sends="sends",
         committed="transactions committed",
         failed="transactions failed",

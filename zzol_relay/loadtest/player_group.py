@@ -133,8 +133,8 @@ class PlayerGroup(abc.ABC, Generic[_Command]):
 
     async def _load(self) -> None:
         began = await self._commands.get()
-        if self._plan.stages:
-            self._meter.load_began = began
+        self._meter.load_began = began
+        self._meter.splits_latencies = bool(self._plan.stages)
         async with asyncio.TaskGroup() as tasks:
             reporting = tasks.create_task(_report_seconds(self._pipe, self._meter, began, self._inside))
             playing = self._begin(tasks, began + self._plan.duration)
@@ -183,7 +183,9 @@ class PlayerGroup(abc.ABC, Generic[_Command]):
         except PlanError as error:
             self._pipe.send(error)
             return False
-        self._meter.counts["late rooms"] += time.monotonic() > began + plan.joined_by(room) + _LATE_JOIN_SECONDS
+        # This counts in the stage that begins when the room is due, because that stage lacks its load.
+        due = began + plan.joined_by(room)
+        self._meter.count_outcome("late rooms", due + _LATE_JOIN_SECONDS, time.monotonic() > due + _LATE_JOIN_SECONDS)
         self._pipe.send(RoomJoined(room))
         return True
 

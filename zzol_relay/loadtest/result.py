@@ -11,15 +11,17 @@ import dataclasses
 import math
 import statistics
 from collections import Counter, defaultdict
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple
 
 from zzol_relay.base.plurals import quantity
+from zzol_relay.loadtest.error_rate import LAST_SECONDS, Outcomes, faults_during
 from zzol_relay.loadtest.machine import describe_machine
 from zzol_relay.loadtest.meter import Latencies, Meter
 from zzol_relay.loadtest.plan import LoadPlan, redact_url
-from zzol_relay.loadtest.stage_result import StageResult
+from zzol_relay.loadtest.stage_result import StageResult, describe_breakdown
 from zzol_relay.loadtest.stages import Stage
-from zzol_relay.loadtest.thresholds import Evaluation, Samples, rounded, warnings_about
+from zzol_relay.loadtest.thresholds import Evaluation, Samples, rounded
 from zzol_relay.loadtest.turns import TurnCounts
 from zzol_relay.loadtest.wording import deliveries
 from zzol_relay.version import __version__
@@ -48,8 +50,6 @@ FLAWS = {
 }
 """The singular and plural label of each flaw."""
 INPUT_OUTCOMES = {"acknowledged": "accepted", "refused": "refused", "uncertain": "without a clear response"}
-RECOVERY_SECONDS = 5.0
-"""Failures this soon after a fault are still attributed to it. Relays and clients back off for up to 2 seconds."""
 BUSY = 0.7
 """A player process that uses more than this fraction of a core inflates the measured latencies."""
 
@@ -58,10 +58,12 @@ _LATENCY_MEANINGS = {
     "return": "from reconnecting until the player is in its room again",
     "missed": "from sending a message until a player who was disconnected receives it",
 }
+_DEAD_LETTERS = {"dead_letters": ("dead letter", "dead letters")}
+_CONNECTING = ("connect: ", "subscribe: ")
 _DELIVERY_FLAWS = ("lost", "duplicated", "out_of_order")
 _LATE_MS = 25.0
 _LAST_RAMP_UP_SECONDS = 5
-SHORTFALL = 0.1
+_SHORTFALL = 0.1
 _REFUSALS = {
     "100 ": "it was overloaded or couldn't reach Redis",
     "111 ": "a player exceeded the messages_per_second limit",
@@ -147,6 +149,9 @@ class Result:
     """The traceback of an error in the test script."""
     join_failure: str = ""
     """Why a room failed to join during the ramp-up, which stops the load."""
+    other_dead_letters: int = 0
+    """How many dead letters appeared during the run in channels that no player used."""
+    _outcomes: Outcomes = dataclasses.field(default_factory=Outcomes)
     _by_start: defaultdict[int, Meter] = dataclasses.field(default_factory=lambda: defaultdict(Meter))
     """Like ``timeline``, but with each operation in the second in which it began. Empty without stages."""
     _reports: Counter[int] = dataclasses.field(default_factory=Counter)
@@ -164,16 +169,17 @@ class Result:
     def add_rest(self, meter: Meter) -> None:
         """Add what a process has measured since its last whole second."""
         self.total.add(meter)
-        self._add_by_start(math.floor(self.seconds), meter)
+        self._add_by_start(max(self.whole_seconds, math.floor(self.seconds)), meter)
         if self.seconds > self.plan.measured_from:
             self.measured.add(meter)
 
     def _add_by_start(self, second: int, meter: Meter) -> None:
-        if not self.plan.stages:
-            return
         for start, part in meter.split_by_start(second):
-            # Players play on after the planned end, so that the open turns can finish. That belongs to the last stage.
-            self._by_start[min(start, self.plan.stages[-1].end - 1)].add(part)
+            # Players play on after the planned end, so that the open turns can finish. That belongs to the last second.
+            began = min(start, math.ceil(self.seconds) - 1)
+            self._outcomes.add(began, second, part)
+            if self.plan.stages:
+                self._by_start[min(began, self.plan.stages[-1].end - 1)].add(part)
 
     def add_second(self, process: int, second: Second) -> bool:
         """Add one process's report for a second. Return whether all processes have now reported that second."""
@@ -239,13 +245,13 @@ class Result:
 
     def rate_of(self, *counts: str) -> float:
         """Return the combined per-second rate of the named counters over the measured period."""
-        seconds = range(self.plan.measured_from, math.floor(self.seconds))
+        seconds = self.measured_seconds
         meters = [self.timeline[second] for second in seconds if second in self.timeline]
         return sum(meter.counts[name] for meter in meters for name in counts) / max(1, len(seconds))
 
     @property
     def samples(self) -> Samples:
-        return self._samples_in(self.measured, self.total)
+        return self._samples_in(self.measured, self.total)._replace(dead_letters=self.verdict.get("dead_letters"))
 
     def _samples_in(self, measured: Meter, total: Meter) -> Samples:
         """Return the samples of a period. ``total`` also includes the joins that led up to it."""
@@ -259,14 +265,28 @@ class Result:
 
     @property
     def evaluations(self) -> list[Evaluation]:
-        """Each threshold's result in the stage that missed it by the most, or otherwise in the whole run."""
-        missed = [each for stage in self.stages for each in stage.evaluations if not each.passed]
+        """Each threshold's result in the period that missed it by the most, or otherwise in the whole run."""
+        in_parts = [each for stage in self.stages for each in stage.evaluations] + self._default_at_end
+        whole = [threshold.evaluate(self.samples) for threshold in self.plan.thresholds]
+        whole += self._default_evaluation(period="the time without faults" if self.faults else "")
         evaluations = []
-        for threshold in self.plan.thresholds:
-            in_stages = [each for each in missed if each.threshold == threshold]
-            worst = max(in_stages, key=lambda each: each.value or 0.0, default=None)
-            evaluations.append(worst or threshold.evaluate(self.samples))
+        for of_run in whole:
+            missed = [each for each in in_parts if each.threshold == of_run.threshold and not each.passed]
+            evaluations.append(max(missed, key=lambda each: each.value or 0.0, default=of_run))
         return evaluations
+
+    def _default_evaluation(self, first: float = 0, end: float = math.inf, period: str = "") -> list[Evaluation]:
+        """Apply the default limit on errors to what began in these seconds, unless a threshold replaces it."""
+        if any(each.limits_errors for each in self.plan.thresholds):
+            return []
+        evaluation = self._outcomes.evaluate(self.faults, since=self.plan.measured_from, began_in=(first, end))
+        return [] if evaluation.value is None else [evaluation._replace(period=period)]
+
+    @property
+    def _default_at_end(self) -> list[Evaluation]:
+        first = math.ceil(self.seconds) - LAST_SECONDS
+        is_part = first > self.plan.measured_from
+        return self._default_evaluation(first, period=f"the last {LAST_SECONDS} s") if is_part else []
 
     @property
     def stages(self) -> list[StageResult]:
@@ -276,13 +296,14 @@ class Result:
 
     def _stage_result(self, stage: Stage, end: int) -> StageResult:
         meter = Meter()
-        load = 0
         for second in range(stage.start, end):
             meter.add(self._by_start[second])
-            load += sum(self.timeline[second].counts[name] for name in self._load_counters)
+        load = self._load_in(range(stage.start, end))
         samples = self._samples_of_stage(meter)
-        thresholds = self.plan.thresholds if stage.holds_level else ()
-        evaluations = [threshold.evaluate(samples)._replace(stage=stage.number) for threshold in thresholds]
+        period = f"stage {stage.number}"
+        evaluations = [threshold.evaluate(samples)._replace(period=period) for threshold in self.plan.thresholds]
+        evaluations += self._default_evaluation(stage.start, end, period)
+        missing_load = self._missing_load(range(stage.start, end), stage.rooms, meter) if stage.holds_level else ""
         return StageResult(
             stage=stage,
             end=end,
@@ -290,8 +311,44 @@ class Result:
             rate=load / (end - stage.start),
             meter=meter,
             latencies={row: _figures(latencies) for row, latencies in samples.rows.items() if latencies},
-            evaluations=[each for each in evaluations if each.value is not None],
+            measured=[each for each in evaluations if each.value is not None],
+            missing_load=missing_load,
         )
+
+    def _load_in(self, seconds: Iterable[int]) -> int:
+        meters = [self.timeline[second] for second in seconds if second in self.timeline]
+        return sum(meter.counts[name] for meter in meters for name in self._load_counters)
+
+    def falls_short(self, seconds: range, rooms: int) -> bool:
+        """Return whether this many rooms made clearly less than their planned load, apart from faults."""
+        calm = [second for second in seconds if not faults_during(self.faults, second, second)]
+        planned = self.offered_rate * rooms / self.plan.rooms * len(calm)
+        # Allow for one turn per player falling just outside these seconds.
+        tolerance = rooms * max(1, self.plan.publishers)
+        return self._load_in(calm) + tolerance < (1 - _SHORTFALL) * planned
+
+    def _missing_load(self, seconds: range, rooms: int, meter: Meter) -> str:
+        """Return why the test itself didn't apply the planned load in these seconds, or an empty string if it did."""
+        if late := meter.counts["late rooms"]:
+            return f"{quantity(late, 'room was', 'rooms were')} still joining"
+        if self.falls_short(seconds, rooms) and (self._cpu_in(seconds) > BUSY or self._was_late_in(seconds)):
+            return "the load generator could not keep up"
+        return ""
+
+    @property
+    def measured_seconds(self) -> range:
+        return range(self.plan.measured_from, math.floor(self.seconds))
+
+    @property
+    def missing_load(self) -> str:
+        """Why the run, or one of its stages, didn't reach its planned load. Empty if it did."""
+        for each in self.stages:
+            if each.missing_load:
+                return f"stage {each.stage.number} did not reach its load, because {each.missing_load}"
+        # A stage that ramps has no planned rate, but its rooms can be late.
+        seconds = range(0) if self.plan.stages else self.measured_seconds
+        reason = self._missing_load(seconds, self.plan.rooms, self.total)
+        return reason and f"the planned load was not reached, because {reason}"
 
     def _samples_of_stage(self, meter: Meter) -> Samples:
         return self._samples_in(meter, meter)
@@ -304,34 +361,42 @@ class Result:
     @property
     def stage_table(self) -> list[dict[str, str]]:
         """One line for each stage, by column heading."""
-        lines = []
-        for stage in self.stages:
-            cells = stage.cells(self.load_name, self.stage_latency_row)
-            if self.plan.thresholds:
-                cells["thresholds"] = stage.threshold_outcome
-            lines.append(cells)
-        return lines
+        return [
+            stage.cells(self.load_name, self.stage_latency_row) | {"thresholds": stage.threshold_outcome}
+            for stage in self.stages
+        ]
 
     @property
     def missed_error_threshold(self) -> bool:
-        return any(each.threshold.percentile is None and not each.passed for each in self.evaluations)
+        return any(each.threshold.limits_errors and not each.passed for each in self.evaluations)
+
+    @property
+    def _flaw_names(self) -> dict[str, tuple[str, str]]:
+        """Dead letters are among them only if the test could count them."""
+        return self.flaw_names | _DEAD_LETTERS if "dead_letters" in self.verdict else self.flaw_names
 
     @property
     def flaws(self) -> dict[str, int]:
-        return {name: self.verdict["inverted" if name == "out_of_order" else name] for name in self.flaw_names}
+        return {name: self.verdict["inverted" if name == "out_of_order" else name] for name in self._flaw_names}
+
+    @property
+    def failing_flaws(self) -> dict[str, int]:
+        """The flaws that occurred. Dead letters are left to their threshold, if there is one."""
+        has_limit = any(each.limits_dead_letters for each in self.plan.thresholds)
+        flaws = self.flaws.items()
+        return {name: count for name, count in flaws if count and not (has_limit and name in _DEAD_LETTERS)}
 
     @property
     def flaw_labels(self) -> dict[str, str]:
         """The label that follows each count in ``flaws``."""
-        return {name: self.flaw_names[name][count != 1] for name, count in self.flaws.items()}
+        return {name: self._flaw_names[name][count != 1] for name, count in self.flaws.items()}
 
     def _describe_flaws(self) -> list[str]:
         """Return a headline phrase for each flaw that occurred."""
         labels = self.flaw_labels
         return [
             f"{deliveries(count)} {labels[name]}" if name in _DELIVERY_FLAWS else f"{count:,} {labels[name]}"
-            for name, count in self.flaws.items()
-            if count
+            for name, count in self.failing_flaws.items()
         ]
 
     @property
@@ -351,12 +416,12 @@ class Result:
 
     @property
     def exact(self) -> bool:
-        """Whether the run passed, ignoring thresholds."""
-        return not (self.untested or any(self.flaws.values()) or self.problems or self.join_failure)
+        """Whether the run passed, ignoring thresholds and whether it reached its load."""
+        return not (self.untested or self.failing_flaws or self.problems or self.join_failure)
 
     @property
     def passed(self) -> bool:
-        return self.exact and all(each.passed for each in self.evaluations)
+        return self.exact and not self.missing_load and all(each.passed for each in self.evaluations)
 
     @property
     def only_check_failed(self) -> bool:
@@ -372,18 +437,24 @@ class Result:
         """The first part of the headline: whether the run has passed, and why."""
         headline = self.delivery_headline
         missed = [f"{each.threshold} ({each.measured})" for each in self.evaluations if not each.passed]
-        thresholds = f"the threshold{'s' * (len(missed) > 1)} {', '.join(missed)}"
-        if missed and self.exact:
-            headline = f"Failed: missed {thresholds}. The other checks passed{headline.removeprefix('Passed')}"
-        elif missed:
-            headline = f"{headline.removesuffix('.')}. The run also missed {thresholds}."
-        if self.passed and (late := self.total.counts["late rooms"]):
-            headline = f"{headline} However, {quantity(late, 'room')} finished joining only after {self._join_period}."
+        reasons = [f"missed the threshold{'s' * (len(missed) > 1)} {', '.join(missed)}"] if missed else []
+        if self.exact and self.missing_load:
+            reasons.append(self.missing_load)
+        breakdown = self._describe_breakdown() if missed else ""
+        if reasons and self.exact:
+            others = f"The other checks passed{headline.removeprefix('Passed')}"
+            return " ".join(filter(None, [f"Failed: {', and '.join(reasons)}.", breakdown, others]))
+        if reasons:
+            return f"{headline.removesuffix('.')}. The run also {reasons[0]}. {breakdown}".rstrip()
         return headline
 
-    @property
-    def _join_period(self) -> str:
-        return "the planned stage" if self.plan.stages else "the ramp-up"
+    def _describe_breakdown(self) -> str:
+        if self.plan.stages:
+            return describe_breakdown(self.stages)
+        at_end = self._default_at_end
+        if not (at_end and self.missed_error_threshold):
+            return ""
+        return f"It had recovered by {at_end[0].period}." if at_end[0].passed else "It did not recover."
 
     @property
     def failure_summary(self) -> str:
@@ -403,13 +474,7 @@ class Result:
         return f"The error rate was {rounded(percent)} % ({counts})."
 
     def _describe_errors_in_faults(self) -> str:
-        kinds: dict[str, None] = {}
-        in_faults = 0
-        for second, meter in sorted(self.timeline.items()):
-            active = [kind for kind, at, over in self.faults if int(at) <= second < over + RECOVERY_SECONDS]
-            if active and meter.counts["errors"]:
-                in_faults += meter.counts["errors"]
-                kinds |= dict.fromkeys(active)
+        in_faults, kinds = self._outcomes.excused(self.faults)
         if not in_faults:
             return ""
         errors = self.total.counts["errors"]
@@ -422,6 +487,8 @@ class Result:
     @property
     def warnings(self) -> list[str]:
         """Headline sentences about symptoms that suggest a broken game but don't fail the run."""
+        if count := self.other_dead_letters:
+            return [f"{quantity(count, 'new dead letter')} appeared in channels that no player used."]
         return []
 
     @property
@@ -452,15 +519,20 @@ class Result:
     @property
     def client_cpu(self) -> float:
         """The average fraction of a core that the busiest player process used at peak load."""
-        peak = self._peak_seconds
-        loaded = [each[peak.start : peak.stop] for each in self.cpu.values()]
+        return self._cpu_in(self._peak_seconds)
+
+    def _cpu_in(self, seconds: range) -> float:
+        loaded = [each[seconds.start : seconds.stop] for each in self.cpu.values()]
         return round(max((statistics.fmean(each) for each in loaded if each), default=0.0), 2)
 
     @property
     def generator_was_late(self) -> bool:
         """Whether the players' event loops lagged at peak load. Including the idle time afterward would hide that."""
+        return self._was_late_in(self._peak_seconds)
+
+    def _was_late_in(self, seconds: range) -> bool:
         lag = Latencies()
-        for second in self._peak_seconds:
+        for second in seconds:
             lag.update(self.timeline.get(second, Meter()).took.get("lag", {}))
         return bool(lag) and lag.percentile(0.95) > _LATE_MS
 
@@ -511,12 +583,14 @@ class Result:
         remarks = []
         if self.join_failure:
             remarks.append(f"The test stopped early because a room's players couldn't join.\n{self.join_failure}")
-        if late := self.total.counts["late rooms"]:
-            rooms = quantity(late, "room was", "rooms were")
-            remarks.append(f"{rooms} still joining after {self._join_period}, so the load was lower than planned.")
         if self.plan.thresholds and self.faults:
-            remarks.append("The thresholds also apply to measurements taken during faults.")
-        return [*remarks, *warnings_about(self.plan.thresholds)]
+            remarks.append("The thresholds that you set also apply to measurements taken during faults.")
+        if "dead_letters" in self.failing_flaws or self.other_dead_letters:
+            remarks.append(
+                "Dead letters in the players' channels fail a run, unless a threshold such as 'dead_letters<=3' allows"
+                " them."
+            )
+        return remarks
 
     def _remarks_on_deliveries(self) -> list[str]:
         verdict, remarks = self.verdict, []
@@ -606,7 +680,7 @@ class Result:
             )
         done = counts["committed"] + counts["rolled_back"]
         planned = plan.transactions * plan.load_seconds(self.seconds)
-        if self.recording and done + 1 < (1 - SHORTFALL) * planned:
+        if self.recording and done + 1 < (1 - _SHORTFALL) * planned:
             remarks.append(
                 f"Only {done:,} of {planned:,.0f} planned transactions completed. The others failed, or the database"
                 " was too slow to keep up."
@@ -623,6 +697,7 @@ class Result:
         return {
             "exact": self.exact,
             "passed": self.passed,
+            "missing_load": self.missing_load,
             "thresholds": [each.as_json() for each in self.evaluations],
             "stages": [each.as_json() for each in self.stages],
             "error_percent": self.total.error_percent,
@@ -664,7 +739,10 @@ class Result:
     @property
     def errors_and_refusals(self) -> list[tuple[str, str]]:
         """The most frequent messages of each kind, as (label, text) pairs."""
-        kinds = {"errors": self.total.errors - self.total.refusals, "refusals": self.total.refusals}
+        failures = self.total.errors - self.total.refusals
+        # A player may try to reconnect many times, but its lost connection is only one error.
+        attempts = Counter({text: count for text, count in failures.items() if text.startswith(_CONNECTING)})
+        kinds = {"errors": failures - attempts, "reconnects": attempts, "refusals": self.total.refusals}
         return [(kind, f"{count:,} × {text}") for kind, texts in kinds.items() for text, count in texts.most_common(10)]
 
     def _summary_of_inputs(self) -> str:

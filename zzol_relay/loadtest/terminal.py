@@ -110,7 +110,7 @@ def _print_stages(console: Console, result: Result) -> None:
     console.print("  ".join(heading.rjust(width) for heading, width in widths.items()), style="bold")
     for line in lines:
         text = "  ".join(line[heading].rjust(width) for heading, width in widths.items())
-        console.print(text, style="red" if line.get("thresholds") == "missed" else None)
+        console.print(text, style="red" if line["thresholds"] in ("missed", "untested") else None)
     console.print(
         f"  (players: connected at the stage's end; percentiles: {result.stage_latency_row}, ms)\n", style="dim"
     )

@@ -1,4 +1,4 @@
-"""Limits on the error rate and on latencies, such as ``errors<1%`` or ``answer.p99<250ms``.
+"""Limits on errors, dead letters and latencies, such as ``errors<1%`` or ``answer.p99<250ms``.
 
 A row is a named latency series: one line of the report's table.
 """
@@ -19,6 +19,7 @@ _THRESHOLD = re.compile(rf"(?P<subject>.+?) ?(?P<operator><=|<|≤) ?(?P<limit>{
 _LIMIT = re.compile(rf"(?:<=|<|≤) ?(?:{_NUMBER})")
 """An operator with its number. A bare "<" can be part of a step's name, as in ``/rooms/<id>``."""
 _ERRORS = re.compile(r"errors?(?:[ _.-]?rate)?", re.IGNORECASE)
+_DEAD_LETTERS = re.compile(r"dead[ _-]?letters", re.IGNORECASE)
 _LATENCY = re.compile(
     r"(?:(?P<row>.+?) ?[.: ] ?)?"
     rf"(?:p ?(?P<plain>{_NUMBER})|p ?\( ?(?P<enclosed>{_NUMBER}) ?\)|(?P<word>max|med|median))",
@@ -43,31 +44,39 @@ class Samples(NamedTuple):
     rows: Mapping[str, Latencies]
     default_rows: Collection[str]
     aliases: Mapping[str, str]
+    dead_letters: int | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Threshold:
-    """An upper limit on a latency or on the error rate.
+    """An upper limit on a latency, the error rate or the number of dead letters.
 
-    ``limit`` is a latency in milliseconds if ``percentile`` is set, and an error percentage otherwise.
+    ``limit`` is a latency in milliseconds if ``percentile`` is set, and otherwise a number or an error percentage.
     """
 
     limit: float
     inclusive: bool = False
     percentile: float | None = None
     row: str = ""
+    limits_dead_letters: bool = False
 
     def __str__(self) -> str:
-        return f"{self.metric(self.row)} {'<=' if self.inclusive else '<'} {self.limit:,.10g} {self.unit}"
+        return f"{self.metric(self.row)} {'<=' if self.inclusive else '<'} {self.limit:,.10g} {self.unit}".rstrip()
+
+    @property
+    def limits_errors(self) -> bool:
+        return self.percentile is None and not self.limits_dead_letters
 
     @property
     def unit(self) -> str:
-        return "%" if self.percentile is None else "ms"
+        if self.limits_dead_letters:
+            return ""
+        return "%" if self.limits_errors else "ms"
 
     def metric(self, row: str) -> str:
         """Return the metric's name for a row, such as ``answer.p99``."""
         if self.percentile is None:
-            return "errors"
+            return "errors" if self.limits_errors else "dead_letters"
         statistic = "max" if self.percentile == 100 else f"p{self.percentile:g}"
         return f"{row}.{statistic}" if row else statistic
 
@@ -77,7 +86,7 @@ class Threshold:
         If several rows apply, the slowest decides. Merging them would let many fast samples hide a slow step.
         """
         if self.percentile is None:
-            return Evaluation(self, samples.error_percent)
+            return Evaluation(self, samples.error_percent if self.limits_errors else samples.dead_letters)
         rows = {name: latencies for name, latencies in samples.rows.items() if latencies}
         wanted = self._rows_in(samples)
         values = {name: rows[name].percentile(self.percentile / 100) for name in wanted if name in rows}
@@ -102,13 +111,17 @@ class Evaluation(NamedTuple):
     value: float | None
     row: str = ""
     existing_rows: tuple[str, ...] = ()
-    stage: int | None = None
-    """The number of the stage that was measured, or None for the whole run."""
+    period: str = ""
+    """The part of the run that was measured, such as "stage 2", or an empty string for the whole run."""
+    is_single_error: bool = False
+    """True if the value comes from just one error, and the threshold tolerates that."""
 
     @property
     def passed(self) -> bool:
         if self.value is None:
             return False
+        if self.is_single_error:
+            return True
         limit = self.threshold.limit
         return self.value <= limit if self.threshold.inclusive else self.value < limit
 
@@ -119,9 +132,10 @@ class Evaluation(NamedTuple):
         if self.value is None:
             existing = f"; rows with samples: {', '.join(self.existing_rows)}" if self.existing_rows else ""
             return f"{threshold.metric(threshold.row)} had no samples{existing}"
-        subject = "the error rate" if threshold.percentile is None else threshold.metric(self.row)
-        where = f" in stage {self.stage}" if self.stage else ""
-        return f"{subject} was {rounded(self.value)} {threshold.unit}{where}"
+        subject = "the error rate" if threshold.limits_errors else threshold.metric(self.row)
+        value = f"{rounded(self.value)} {threshold.unit}".rstrip()
+        where = f" in {self.period}" if self.period else ""
+        return f"{subject} was {value}{where}{', from a single error' if self.is_single_error else ''}"
 
     def as_json(self) -> dict[str, Any]:
         return {
@@ -131,13 +145,6 @@ class Evaluation(NamedTuple):
             "unit": self.threshold.unit,
             "measured": self.measured,
         }
-
-
-def warnings_about(thresholds: Collection[Threshold]) -> list[str]:
-    """Warn if no threshold limits errors, because a game could meet latency thresholds just by shedding load."""
-    if not thresholds or any(each.percentile is None for each in thresholds):
-        return []
-    return ["No threshold limits errors, and the latencies exclude failed requests. Add --threshold 'errors<1%'."]
 
 
 def rounded(value: float) -> str:
@@ -171,9 +178,15 @@ def _parse(text: str) -> Threshold:
         raise ValueError("no measurement can be below 0; to allow no errors, write 'errors<=0%'")
     if _ERRORS.fullmatch(parts["subject"]):
         return Threshold(_percent(limit, unit), inclusive)
+    if _DEAD_LETTERS.fullmatch(parts["subject"]):
+        if unit or not limit.is_integer():
+            raise ValueError("give the limit as a whole number, as in 'dead_letters<=3'")
+        return Threshold(limit, inclusive, limits_dead_letters=True)
     latency = _LATENCY.fullmatch(parts["subject"])
     if latency is None:
-        raise ValueError("you can limit errors, a percentile such as p95, median or max, as in 'answer.p99<250ms'")
+        raise ValueError(
+            "you can limit errors, dead_letters, a percentile such as p95, median or max, as in 'answer.p99<250ms'"
+        )
     if unit not in _MS_PER_UNIT:
         raise ValueError("give the limit in ms or s, as in 'p95<100ms'")
     return Threshold(limit * _MS_PER_UNIT[unit], inclusive, _percentile(latency), latency["row"] or "")

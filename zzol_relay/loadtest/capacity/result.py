@@ -8,8 +8,9 @@ from typing import Any
 from zzol_relay.base.plurals import quantity
 from zzol_relay.loadtest.capacity.search import Trial, bounds_of, next_rooms
 from zzol_relay.loadtest.capacity.step import Step
+from zzol_relay.loadtest.error_rate import DEFAULT_LIMIT
 from zzol_relay.loadtest.plan import LoadPlan
-from zzol_relay.loadtest.thresholds import rounded, warnings_about
+from zzol_relay.loadtest.thresholds import rounded
 
 
 @dataclasses.dataclass(slots=True)
@@ -61,7 +62,9 @@ class Capacity:
 
     @property
     def conditions(self) -> str:
-        return " and ".join(map(str, self.plan.thresholds))
+        thresholds = self.plan.thresholds
+        default = () if any(each.limits_errors for each in thresholds) else (DEFAULT_LIMIT,)
+        return " and ".join(map(str, (*thresholds, *default)))
 
     @property
     def headline(self) -> str:
@@ -97,9 +100,6 @@ class Capacity:
     @property
     def remarks(self) -> list[str]:
         remarks = [self.stopped_because] if self.stopped_because else []
-        # A failed step's report already includes these warnings.
-        if not self.failed_step:
-            remarks += warnings_about(self.plan.thresholds)
         if self.passed and not self.is_confirmed:
             remarks.append("The search ended early, so its result is not confirmed.")
         if self.limit and self.limit.out_of_cpu:

@@ -25,7 +25,7 @@ from zzol_relay.loadtest.errors import JoinError, OpenFilesError, PlanError, Unr
 from zzol_relay.loadtest.plan import LoadPlan, new_run_id
 from zzol_relay.loadtest.result import Result
 from zzol_relay.loadtest.runner import Watcher
-from zzol_relay.loadtest.thresholds import parse_threshold, warnings_about
+from zzol_relay.loadtest.thresholds import parse_threshold
 
 RunLoad = Callable[[LoadPlan, Watcher], Result]
 
@@ -46,8 +46,6 @@ def find_capacity(plan: LoadPlan, max_rooms: int, run: RunLoad, watcher: Watcher
         f"Searching for the highest load that meets {capacity.conditions}, up to {quantity(max_rooms, 'room')}."
         f" Each step is measured for {plan.seconds:g} s."
     )
-    for warning in warnings_about(thresholds):
-        watcher.say(warning)
     try:
         _search(capacity, run, watcher)
     except KeyboardInterrupt:

@@ -10,7 +10,7 @@ from typing import Any
 
 from zzol_relay.base.plurals import quantity
 from zzol_relay.loadtest.capacity.cpu import CpuUse
-from zzol_relay.loadtest.result import BUSY, SHORTFALL, Result
+from zzol_relay.loadtest.result import BUSY, Result
 from zzol_relay.loadtest.thresholds import Threshold
 from zzol_relay.loadtest.turns import TurnCounts
 
@@ -77,10 +77,7 @@ class Step:
 
     @property
     def falls_short(self) -> bool:
-        plan = self.result.plan
-        # Allow for one turn per player falling just outside the measured period.
-        tolerance = plan.rooms * plan.publishers / plan.seconds
-        return self.result.achieved_rate + tolerance < (1 - SHORTFALL) * self.result.offered_rate
+        return self.result.falls_short(self.result.measured_seconds, self.rooms)
 
     @property
     def generator_limit(self) -> str:

@@ -34,15 +34,15 @@ _READ_THE_LOG = "The game has failed or is overloaded; read its log."
 class Connection:
     """A WebSocket connection that reconnects and recovers automatically.
 
-    ``channel`` is the main channel, as passed to ``Player.enter``. ``on_data`` is called with the data of every
-    snapshot, event and message.
+    ``channel`` is the main channel, as passed to ``Player.enter``. ``on_data`` is called with the data, channel and
+    type of every snapshot, event and message.
     """
 
     def __init__(
         self,
         shared: Shared,
         player: str,
-        on_data: Callable[[Any], None],
+        on_data: Callable[[Any, str, str | None], None],
         *,
         target: str,
         channel: str,
@@ -111,6 +111,19 @@ class Connection:
         if not channel.membership.segments and channel.membership.state == "away":
             await self._give_up(channel)
         return self._snapshot_of(channel)
+
+    async def unsubscribe(self, name: str) -> None:
+        """Leave a channel. If it is the main channel, the latest other one that the player chose takes its place."""
+        channel = self._channel(name)
+        if channel.is_server_side:
+            raise RuntimeError(f"the server subscribed the player to {name!r}, so only the server can end that")
+        if channel is self._main_channel:
+            joined = (self._channels[other] for other in self.memberships if other != name)
+            others = [each for each in joined if not each.is_server_side]
+            if not others:
+                raise RuntimeError(f"{name!r} is the player's last channel: first subscribe to the next one")
+            self._main_channel = others[-1]
+        await self._give_up(channel)
 
     async def drop(self) -> None:
         for channel in self._channels.values():
@@ -242,6 +255,8 @@ class Connection:
         return any(channel.membership.state == "away" for channel in self._channels.values())
 
     def _add(self, name: str) -> Channel:
+        # Keep the channels in the order in which they were last joined.
+        self._channels.pop(name, None)
         channel = self._channels[name] = Channel(self._shared, self._player, name)
         return channel
 
@@ -327,7 +342,7 @@ class Connection:
             if channel.membership.state == "inside":
                 self.is_cut_off = True
                 self._shared.meter.counts["cut off"] += 1
-                self._shared.meter.counts["errors"] += 1
+                self._shared.meter.counts["errors"] += self._outages.losses.is_new("connection")
         self._mark_lost(channel)
 
     def on_subscribed(self, name: str, ctx: centrifuge.SubscribedContext | centrifuge.ServerSubscribedContext) -> None:
@@ -348,7 +363,7 @@ class Connection:
         channel.begin_segment(ctx.stream_position, snapshot, recovered=ctx.recovered, requested_at=requested_at)
         channel.recovery_task = asyncio.current_task() if ctx.recovered else None
         if snapshot is not None:
-            self._on_data(snapshot)
+            self._on_data(snapshot, name, None)
         self._changed.set()
 
     def on_publication(self, name: str, publication: centrifuge.Publication) -> None:
@@ -360,7 +375,7 @@ class Connection:
         channel.receive(publication, data, is_recovered=is_recovered)
         self._shared.meter.counts["delivered under load"] += self._has_begun_load()
         self._outages.on_event(time.monotonic())
-        self._on_data(data)
+        self._on_data(data, name, (publication.tags or {}).get("type"))
         self._changed.set()
 
     def on_subscription_ended(self, channel: Channel, code: int, reason: str) -> None:

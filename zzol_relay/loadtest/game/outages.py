@@ -5,6 +5,8 @@ from __future__ import annotations
 import dataclasses
 import math
 
+from zzol_relay.loadtest.error_rate import LossCounter
+
 SILENCE = "silence"
 """``Meter`` key for each player's longest time without an event or a message."""
 LONG_DISCONNECTION = "long disconnection"
@@ -45,6 +47,7 @@ class Outages:
     silence: Stopwatch = dataclasses.field(default_factory=Stopwatch)
     disconnection: Stopwatch = dataclasses.field(default_factory=Stopwatch)
     """Runs from losing the main channel, or starting to connect, until the player is subscribed to that channel."""
+    losses: LossCounter = dataclasses.field(default_factory=LossCounter)
 
     def measure_from(self, moment: float) -> None:
         self.silence.measure_from(moment)

@@ -78,6 +78,10 @@ class Device:
             await self.connection.close()
         await self.browser.close()
 
+    def is_new_error(self, error: BaseException) -> bool:
+        """Return False for the failure that belongs to a lost connection, if that loss has already been counted."""
+        return not isinstance(error, ConnectionError) or self.outages.losses.is_new("request")
+
 
 @contextlib.contextmanager
 def timed_step(shared: Shared, device: Device, row: str) -> Iterator[None]:
@@ -153,7 +157,7 @@ class Player:
         self.headers = {}
         self._shared = shared
         self._device = device
-        self._watcher: Callable[[Any], object] | None = None
+        self._watcher: Callable[[Any, str, str | None], object] | None = None
         self._own_cookies: dict[str, str] | None = None
 
     # Unlike a plain property, a cached property lets a script assign its own "number", on a player or on the class.
@@ -241,6 +245,19 @@ class Player:
         if not isinstance(channel, str) or not isinstance(token, str):
             raise TypeError(f"subscribe() takes two strings, not {type(channel).__name__} and {type(token).__name__}")
         return await self._connection().subscribe(channel, token)
+
+    async def unsubscribe(self, channel: str) -> None:
+        """Leave a channel, and stay connected to the others.
+
+        If you leave the channel passed to ``Player.enter``, the one that you subscribed to last becomes the default.
+
+        Args:
+            channel: The channel to leave.
+
+        Raises:
+            RuntimeError: It is the player's last channel, or one that the server subscribed the player to.
+        """
+        await self._connection().unsubscribe(channel)
 
     async def disconnect(self) -> None:
         """Close the WebSocket and stay disconnected until ``reconnect`` is called. HTTP requests still work."""
@@ -340,7 +357,7 @@ class Player:
             self._cancel_if_departed()
             raise
 
-    def watch(self, function: Callable[[Any], object]) -> None:
+    def watch(self, function: Callable[..., object], *, source: bool = False) -> None:
         """Call a function for every snapshot, event and message that the player receives from now on.
 
         ::
@@ -353,13 +370,14 @@ class Player:
 
         Args:
             function: Called as ``function(data)``. If it raises an exception or returns False, the run fails.
+            source: Call ``function(data, channel, type)`` instead. The type is None for snapshots and messages.
 
         Raises:
             TypeError: The function is async.
         """
         if not callable(function) or is_async_callable(function):
             raise TypeError(_NOT_ASYNC)
-        self._watcher = function
+        self._watcher = function if source else lambda data, channel, type_: function(data)
 
     @contextlib.contextmanager
     def step(self, name: str) -> Iterator[None]:
@@ -379,13 +397,13 @@ class Player:
         with timed_step(self._shared, self._device, row):
             yield
 
-    def _notify_watcher(self, data: Any) -> None:
+    def _notify_watcher(self, data: Any, channel: str, type_: str | None) -> None:
         if self._watcher is None:
             return
         try:
             # The connection's task may have been started by a turn, but the watcher's tasks don't belong to that turn.
             with tracking_tasks():
-                outcome = self._watcher(data)
+                outcome = self._watcher(data, channel, type_)
             # A lambda that wraps an async function returns a coroutine, whose checks would never run.
             if inspect.iscoroutine(outcome):
                 outcome.close()
@@ -457,7 +475,7 @@ class Player:
 
     def _count_error(self, error: Exception, began: float) -> None:
         if is_error(error):
-            self._shared.meter.count_outcome("errors", began)
+            self._shared.meter.count_outcome("errors", began, self._device.is_new_error(error))
             self._device.counted_errors.append(error)
 
     def _count_input(self, outcome: str, began: float, *, broke: bool, is_move: bool) -> None:

@@ -56,8 +56,6 @@ class GameResult(Result):
     """Why the outbox could not be used for verification. Empty if it was read."""
     without_stream: int = 0
     """The number of channels whose client-side name has no stream prefix, and so can't be matched to the outbox."""
-    new_dead_letters: int = 0
-    """How many dead letters appeared in a shared deployment during the run."""
     turns: Counter[Turn] = dataclasses.field(default_factory=Counter)
 
     @property
@@ -91,6 +89,8 @@ class GameResult(Result):
     @property
     def row_meanings(self) -> dict[str, str]:
         meanings = super().row_meanings
+        if any(row.failed for name, row in self.steps.items() if name not in BUILT_IN_STEPS):
+            meanings["play"] = "whole turns, so a failure in a step shows in both rows"
         if SILENCE in self.latencies and not self._has_step_named_silence:
             meanings[SILENCE] = "each player's longest time without an event"
         return meanings
@@ -117,9 +117,7 @@ class GameResult(Result):
         counts = self.total.counts
         if counts["redirects"]:
             sentences.append(f"{counts['redirects']:,} of {counts['sent']:,} inputs were redirected.")
-        if count := self.new_dead_letters:
-            sentences.append(f"{count:,} new dead letter{'s' * (count > 1)} appeared.")
-        return sentences
+        return [*sentences, *super().warnings]
 
     @property
     def load_name(self) -> str:

@@ -192,6 +192,8 @@ class Room:
         device.has_moved = False
         device.was_refused = False
         device.counted_errors.clear()
+        if device.connection and device.connection.is_subscribed:
+            device.outages.losses.reset()
         device.cancelled_inputs = 0
         device.cancelled_steps.clear()
         uncaught: list[BaseException] = []
@@ -238,7 +240,10 @@ class Room:
         """Count the turn's errors that ``Player`` hasn't already counted, and return how many there were."""
         # Canceled inputs count as timeouts, unless a different error ended the turn and made a TaskGroup cancel them.
         timeouts = device.cancelled_inputs if cause is None or isinstance(cause, TimeoutError) else 0
-        is_new_error = cause is not None and is_error(cause) and cause not in device.counted_errors
+        is_new_error = False
+        if cause is not None and is_error(cause) and cause not in device.counted_errors:
+            is_new_error = device.is_new_error(cause)
+            device.counted_errors.append(cause)
         errors = max(timeouts, is_new_error)
         errors += sum(isinstance(each, RefusedError) and each.code in ERRORS_IF_UNCAUGHT for each in uncaught)
         self._meter.count_outcome("timed out", began, timeouts)

@@ -12,6 +12,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import format_error
 from zzol_relay.base.errors import RelayError
+from zzol_relay.loadtest.dead_letters import counting_dead_letters
 from zzol_relay.loadtest.game.player_group import Broken, ChannelsJoined, Compare, Hidden, Played, Progress, run_group
 from zzol_relay.loadtest.game.result import GameResult
 from zzol_relay.loadtest.game.script import Script
@@ -19,7 +20,6 @@ from zzol_relay.loadtest.plan import LoadPlan, redact_url
 from zzol_relay.loadtest.player_group import DEPARTURE_POLL_SECONDS, MAX_WAIT_FACTOR, RoomReply, RoomStopped
 from zzol_relay.loadtest.processes import Processes
 from zzol_relay.loadtest.runner import NO_ANSWER, Load, Scenario, Watcher, check_open_files, start_players
-from zzol_relay.loadtest.sql.dead_letters import NewDeadLetters
 from zzol_relay.loadtest.sql.recorded import PublishedRow, RecordedEvents
 
 
@@ -35,39 +35,19 @@ def run(plan: LoadPlan, watcher: Watcher) -> GameResult:
     check_open_files(plan)
     with contextlib.ExitStack() as exits:
         outbox = None
-        dead_letters = None
         if plan.settings:
             database = Database(plan.settings.database_url, plan.settings)
             exits.callback(database.engine.dispose)
             outbox = RecordedEvents(database)
-            # The test's database user may only be allowed to read the outbox.
-            with contextlib.suppress(SQLAlchemyError, RelayError):
-                dead_letters = NewDeadLetters(database)
         result = GameResult(plan, ", ".join(map(redact_url, plan.targets)))
         watcher.say(result.description)
+        game = Game(result, outbox)
+        exits.enter_context(counting_dead_letters(result, game.has_used))
         groups = exits.enter_context(start_scripted_players(plan, watcher))
         if outbox:
             outbox.begin_load()
-        Load(result, groups, watcher, Game(result, outbox)).run()
-        if plan.settings:
-            _report_dead_letters(result, dead_letters)
+        Load(result, groups, watcher, game).run()
         return result
-
-
-def _report_dead_letters(result: GameResult, dead_letters: NewDeadLetters | None) -> None:
-    """Add the new dead letters to the report. They don't fail the run, because other traffic may have caused them."""
-    count = None
-    if dead_letters:
-        with contextlib.suppress(SQLAlchemyError, RelayError):
-            count = dead_letters.count()
-    if count is None:
-        result.notes.append("The test could not read the dead letters. Check them with 'zzol-relay status'.")
-    elif count:
-        result.new_dead_letters = count
-        result.notes.append(
-            f"The run ended with {count:,} new dead letter{'s' * (count > 1)}. Dead letters don't fail a run with"
-            " --target, because other traffic may have caused them. 'zzol-relay status' shows where they are."
-        )
 
 
 def start_scripted_players(plan: LoadPlan, watcher: Watcher) -> contextlib.AbstractContextManager[Processes]:
@@ -96,6 +76,11 @@ class Game(Scenario):
         self._next_answer_at = 0.0
         # The last turn may use its whole timeout, and then a player may have to reconnect.
         self._overtime = (MAX_WAIT_FACTOR + 1) * plan.patience
+
+    def has_used(self, channel: str) -> bool:
+        """Return whether a player was in the channel. A hub may let players name it without its stream."""
+        names = {channel, channel.partition(":")[2]}
+        return any(not names.isdisjoint(each.channels) for each in self._played)
 
     def play(self, load: Load) -> None:
         plan = self._plan

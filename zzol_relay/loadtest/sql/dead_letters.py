@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 from sqlalchemy import func, select
 
 from zzol_relay.base.database.connections.connection import Database
@@ -18,9 +20,11 @@ class NewDeadLetters:
             for table in (database.tables.inbox_dead_letter, database.tables.outbox)
         }
 
-    def count(self) -> int:
-        total = 0
+    def by_channel(self) -> Counter[str]:
+        counts: Counter[str] = Counter()
         for table, last_id in self._last_ids.items():
-            query = select(func.count()).where(table.c.id > last_id, table.c.status == Status.DEAD_LETTER.value)
-            total += self._database.read("loadtest", query)[0][0]
-        return total
+            c = table.c
+            query = select(c.channel, func.count()).where(c.id > last_id, c.status == Status.DEAD_LETTER.value)
+            for channel, count in self._database.read("loadtest", query.group_by(c.channel)):
+                counts[channel] += count
+        return counts

@@ -20,6 +20,7 @@ import orjson
 
 from zzol_relay.base.http_client import Endpoint, NoAnswerError
 from zzol_relay.hub.wire.codes import ErrorCode
+from zzol_relay.loadtest.error_rate import LossCounter
 from zzol_relay.loadtest.errors import EntryError
 from zzol_relay.loadtest.meter import Meter
 from zzol_relay.loadtest.plan import API_CONNECTIONS, LoadPlan
@@ -59,6 +60,7 @@ class Player(ChannelClient):
             channel_token=plan.token(sub=user, channel=channel),
         )
         self.sent = Sent()
+        self._losses = LossCounter()
         self.received = [Received() for _ in range(plan.publishers + 1)]
         """One log per publisher, followed by one for recorded events."""
         self.inside = asyncio.Event()
@@ -107,6 +109,8 @@ class Player(ChannelClient):
         now = time.monotonic()
         number = self.sent.begin(now)
         self._meter.counts["sent"] += 1
+        if self.inside.is_set():
+            self._losses.reset()
         try:
             await self._send(self._plan.message(self._seat, number, now))
         except PlayerError as failure:
@@ -114,7 +118,8 @@ class Player(ChannelClient):
             if not self._has_left:
                 is_error = not failure.refused or failure.is_overload or failure.code in (0, *ERRORS_IF_UNCAUGHT)
                 self._meter.record_error(str(failure), is_refusal=not is_error)
-                self._meter.count_outcome("errors", now, is_error)
+                is_new = is_error and (bool(failure.code) or self._losses.is_new("request"))
+                self._meter.count_outcome("errors", now, is_new)
                 count_turns(self._meter, "errors" if is_error else "refused")
             self._meter.count_outcome("refused" if failure.refused else "uncertain", now)
             if failure.refused:
@@ -177,7 +182,7 @@ class Player(ChannelClient):
 
     def _mark_disconnected(self) -> None:
         has_lost_connection = self.inside.is_set() and not self._has_left
-        self._meter.counts["errors"] += has_lost_connection
+        self._meter.counts["errors"] += has_lost_connection and self._losses.is_new("connection")
         self.inside.clear()
 
     def _record_failure(self, failure: PlayerError, is_terminal: bool) -> None:
@@ -185,7 +190,7 @@ class Player(ChannelClient):
         is_turned_away = failure.code == HTTPStatus.SERVICE_UNAVAILABLE
         self._meter.counts["turned_away"] += is_turned_away
         has_joined = bool(self._subscribed_at)
-        self._meter.counts["errors"] += has_joined and not is_terminal and not self._has_left
+        self._meter.counts["errors"] += has_joined and (is_turned_away or failure.is_overload) and not self._has_left
 
     async def on_publication(self, ctx: centrifuge.PublicationContext) -> None:
         now = time.monotonic()

@@ -89,8 +89,7 @@ class RoomWriter:
         return any(thread.is_alive() for thread in self._threads)
 
     def start(self, began: float) -> None:
-        if self.plan.stages:
-            self._meter.load_began = began
+        self._meter.load_began = began
         count = min(_THREADS, self.plan.rooms)
         for number in range(count):
             self._threads.append(threading.Thread(target=self._run, args=(number, count, began), daemon=True))

@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import time
 
+from zzol_relay.loadtest.dead_letters import counting_dead_letters
 from zzol_relay.loadtest.deployment import private_deployment
 from zzol_relay.loadtest.plan import LoadPlan, redact_url
 from zzol_relay.loadtest.player_group import MAX_WAIT_FACTOR, RoomJoined, RoomReply, RoomStopped
@@ -41,6 +42,7 @@ def run(plan: LoadPlan, watcher: Watcher | None = None) -> Result:
             result.recording = "procedure" if writer.uses_procedure else "library"
         for line in (result.description, *notes):
             watcher.say(line)
+        exits.enter_context(counting_dead_letters(result, lambda channel: channel.startswith(plan.prefix)))
         groups = exits.enter_context(start_players(plan, run_group, watcher, timeout=plan.patience))
         Load(result, groups, watcher, Taps(result, writer), deployment).run()
         return result

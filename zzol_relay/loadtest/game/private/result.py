@@ -11,13 +11,14 @@ from collections import Counter
 from typing import Any, ClassVar
 
 from zzol_relay.base.plurals import quantity
+from zzol_relay.loadtest.error_rate import RECOVERY_SECONDS, faults_during
 from zzol_relay.loadtest.game.check import Checked
 from zzol_relay.loadtest.game.player import STEP
 from zzol_relay.loadtest.game.private.backlog import Leftovers
 from zzol_relay.loadtest.game.result import GameResult, mostly_broken
 from zzol_relay.loadtest.game.shared import Turn
 from zzol_relay.loadtest.meter import Meter
-from zzol_relay.loadtest.result import INPUT_OUTCOMES, RECOVERY_SECONDS, Disturbance, counted
+from zzol_relay.loadtest.result import INPUT_OUTCOMES, Disturbance, counted
 
 _MIN_BROKEN_TURNS = 3
 """Fewer broken turns than this may be noise: a finished game can have one late timeout among its refusals."""
@@ -56,7 +57,8 @@ class PrivateGameResult(GameResult):
 
     @property
     def calm_turns(self) -> Counter[Turn]:
-        return Counter({turn: count for turn, count in self.turns.items() if not self._overlaps_fault(turn)})
+        turns = self.turns.items()
+        return Counter({turn: count for turn, count in turns if not faults_during(self.faults, turn.began, turn.ended)})
 
     @property
     def breakdown(self) -> str:
@@ -64,11 +66,6 @@ class PrivateGameResult(GameResult):
             return f"the game did not recover: after the last fault, {text}"
         text = super().breakdown
         return f"outside the faults, {text}" if text and self.faults else text
-
-    def _overlaps_fault(self, turn: Turn) -> bool:
-        # Add a second because turn times are rounded down.
-        ended_by = turn.ended + 1
-        return any(at < ended_by and turn.began < over + RECOVERY_SECONDS for _, at, over in self.faults)
 
     @property
     def calm_from(self) -> float:
