@@ -347,6 +347,13 @@ class Tables:
             Column("actor", unicode_name(128), nullable=False),
             Column("since", utc_datetime(), nullable=False),
         )
+        # The dashboard sessions that were ended by a logout. Each logout deletes the rows that no session can outlive.
+        self.logout = self._table(
+            "relay_logout",
+            Column("session_id", ascii_name(32), primary_key=True),
+            Column("at", utc_datetime(), nullable=False),
+            self._index("relay_logout", "at", "at"),
+        )
         # The latest block or unblock of each user, in one channel or everywhere.
         self.block = self._table(
             "relay_block",
