@@ -66,9 +66,9 @@ class DjangoTransactions:
         with _errors():
             return relay.record_all(events)
 
-    def record_at_commit(self, target: object, event: Event) -> Event:
+    def record_now(self, target: object, event: Event) -> Event:
         with _errors():
-            return relay.record_at_commit(event)
+            return relay.record_now(event)
 
     def cancel(self, target: object, event_id: uuid.UUID) -> bool:
         with _errors():

@@ -38,7 +38,7 @@ ACTIVITIES = {
     "full-pages": "consumer handlers that often fill their batches, stall at random, and deadlock on a ranking table",
     "lost-transactions": "consumer handlers that lose their transaction and go on, as after a caught deadlock",
     "scheduled": "events that are scheduled, and sometimes cancelled",
-    "at-commit": "events that are recorded at the commit, also in savepoints and before deadlocks",
+    "record-now": "events whose channels are locked at the call, also in savepoints and before deadlocks",
     "short-retention": "the streams keep their entries for 5 s instead of an hour",
     "snapshots": "clients that cannot recover get a snapshot from the database",
 }

@@ -87,7 +87,7 @@ class Producer:
             "plain-savepoints": self._plain_savepoint,
             "hidden-deadlocks": self._call,
             "scheduled": self._schedule,
-            "at-commit": self._record_at_commit,
+            "record-now": self._record_now,
         }
         self._kinds |= {step: 2 for activity, step in optional.items() if activity in activities}
 
@@ -141,23 +141,23 @@ class Producer:
     def _record(self, target: Target) -> None:
         event = self._recorder.record(target, self._event())
         remember(target, event)
-        self._steps.append(f"{event.channel}#{event.sequence} {event.event_id}")
+        self._steps.append(f"{event.channel} {event.event_id}")
         time.sleep(self._rng.uniform(0.0, 0.004))
 
     def _record_all(self, target: Target) -> None:
         events = self._recorder.record_all(target, [self._event() for _ in range(self._rng.randint(2, 5))])
         remember(target, *events)
-        self._steps += [f"{event.channel}#{event.sequence} {event.event_id}" for event in events]
+        self._steps += [f"{event.channel} {event.event_id}" for event in events]
 
-    def _record_at_commit(self, target: Target) -> None:
+    def _record_now(self, target: Target) -> None:
         for _ in range(self._rng.randint(1, 3)):
-            event = self._recorder.record_at_commit(target, self._event())
+            event = self._recorder.record_now(target, self._event())
             remember(target, event)
-            self._steps.append(f"at the commit {event.channel} {event.event_id}")
+            self._steps.append(f"now {event.channel}#{event.sequence} {event.event_id}")
 
     def _record_somehow(self, target: Target) -> None:
-        if "at-commit" in self._activities and self._rng.random() < 0.4:
-            self._record_at_commit(target)
+        if "record-now" in self._activities and self._rng.random() < 0.4:
+            self._record_now(target)
         else:
             self._record(target)
 
@@ -171,7 +171,7 @@ class Producer:
             return
         event = self._event()
         delay = self._rng.uniform(0.0, 3.0)
-        # The call may block on the channel's lock, and the delay starts at some point during it, so log both bounds.
+        # The call may be slow, and the delay starts at some point during it, so log both bounds.
         earliest = time.time() + delay
         event = self._recorder.record(target, event, at=timedelta(seconds=delay))
         latest = time.time() + delay

@@ -55,7 +55,7 @@ def _relay(name: str, activities: Sequence[str], rng: random.Random) -> Relay:
         if "full-pages" in activities and _is_time_for_full_batches():
             _add_contention(session, rng)
         elif rng.random() < 0.1:
-            record = rng.choice([relay.record, relay.record_at_commit])
+            record = rng.choice([relay.record, relay.record_now])
             remember(session, record(session, event.reply("answered", channel=f"{DURABLE}:re-{event.key}")))
         if "failing-handlers" in activities and rng.random() < 0.003:
             raise RuntimeError("this handler fails sometimes, on purpose")

@@ -303,7 +303,7 @@ class World:
         ]
         savepoint = transaction.session.begin_nested() if "savepoint" in step.way else None
         try:
-            self._write(process, transaction.session, events)
+            self._write(process, transaction.session, events, now=step.ending == "leaves the transaction open")
         except DBAPIError as error:
             # A lock timeout is still possible: after a rollback to a savepoint, InnoDB holds gap locks for the
             # rolled-back rows until their transaction ends.
@@ -319,16 +319,20 @@ class World:
                 savepoint.commit()
         self._end_transaction(step.process, step.ending)
 
-    def _write(self, process: SteppedProcess, session: Session, recorded: Sequence[LedgerEvent]) -> None:
-        now = datetime.fromtimestamp(self._clock.now(), UTC)
+    def _write(self, process: SteppedProcess, session: Session, recorded: Sequence[LedgerEvent], *, now: bool) -> None:
+        """Record the events. With ``now``, insert their rows at once, so that later rows can be committed first."""
+        at = datetime.fromtimestamp(self._clock.now(), UTC)
         type_, version = TYPES_AND_VERSIONS[recorded[0].kind]
-        events = [Event(each.channel, type_, each.number, occurred_at=now, schema_version=version) for each in recorded]
+        events = [Event(each.channel, type_, each.number, occurred_at=at, schema_version=version) for each in recorded]
         if recorded[0].is_scheduled:
             for each, event in zip(recorded, events, strict=True):
-                each.due_at = now.timestamp() + 5
+                each.due_at = at.timestamp() + 5
                 process.relay.record(session, event, at=timedelta(seconds=5))
             return
-        written = process.relay.record_all(session, events)
+        if now:
+            written = [process.relay.record_now(session, event) for event in events]
+        else:
+            written = process.relay.record_all(session, events)
         if recorded[0].has_poison:
             # Store a list under the deduplication key, so that the publish script fails when reading it as a string.
             dedup_keys = [ShardKeys(key).seen(str(event.event_id)) for event in written for key in self._keys]

@@ -253,7 +253,7 @@ async def test_a_session_that_would_block_its_own_loop_fails_at_once(sio, engine
     async_engine = create_async_engine(engine.url.set(drivername="mysql+aiomysql"))
     async with AsyncSession(async_engine) as holder:
         # An emit locks its channel only during the commit. This holds the lock for as long as the test needs.
-        await relay.arecord(holder, "room:all", "held")
+        await relay.arecord_now(holder, "room:all", "held")
         with pytest.raises(RecordingError, match="AsyncSession on this event loop"):
             await commit(engine, emitter.emit, "blocked")
         await holder.commit()

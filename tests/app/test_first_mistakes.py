@@ -112,7 +112,7 @@ def test_a_bare_secret_for_tokens():
     assert "hush" not in str(refused.value)
 
 
-@pytest.mark.parametrize("method", ["record", "record_at_commit"])
+@pytest.mark.parametrize("method", ["record", "record_now"])
 @pytest.mark.parametrize("rest", [("won",), ("won", {})])
 def test_recording_without_a_session(method, rest, tmp_path):
     relay = Relay(sqlite_url(tmp_path), STREAMS)

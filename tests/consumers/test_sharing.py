@@ -87,7 +87,7 @@ def hide_all_rows(state):
 
 
 ACTIONS = [
-    "record", "record at commit", "info", "attribute", "autoflush", "filter", "after_commit", "after_rollback",
+    "record", "record now", "info", "attribute", "autoflush", "filter", "after_commit", "after_rollback",
     "savepoint", "undone savepoint",
 ]  # fmt: skip
 
@@ -106,8 +106,8 @@ def make_handler(relay, run):
             match action:
                 case "record":
                     relay.record(session, f"mail:{step.channel}", "now", number)
-                case "record at commit":
-                    relay.record_at_commit(session, f"mail:{step.channel}", "at-commit", number)
+                case "record now":
+                    relay.record_now(session, f"mail:{step.channel}", "now", number)
                 case "info":
                     session.info["user"] = number
                 case "attribute":
@@ -233,7 +233,7 @@ def test_plain_handlers_share_only_if_they_ask_for_it(transactions, effects, red
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("way", ["record", "record_at_commit"])
+@pytest.mark.parametrize("way", ["record", "record_now"])
 def test_no_handler_runs_while_a_channel_is_locked(way, transactions, make_shop):
     recorder = make_shop(Stream(name="mail"), mode="polling")
 

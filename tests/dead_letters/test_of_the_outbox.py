@@ -39,7 +39,7 @@ def mixed(engine: Engine, make_relay: Callable[..., Relay]) -> Relay:
             ("room", "log.line"),
             ("room:C", "room.created"),
         ):
-            relay.record(connection, channel, type)
+            relay.record_now(connection, channel, type)
     for position, row in enumerate(outbox_rows(engine, "id")[:6]):
         make_dead(engine, f"id = {row.id}", ago=100 * position + 50, error=f"ERR Number_{position} 100% bad")
     return relay

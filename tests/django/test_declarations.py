@@ -13,7 +13,7 @@ from tests.support.typed_rows import Masked
 from tests.support.waiting import wait_until
 from tests.typed.models import Rolled
 from zzol_relay import ConfigurationError, Event, InboundEvent, InvalidEventError, UnknownStreamError
-from zzol_relay.django import consumer, declare, get_relay, publish, record, record_all, record_at_commit
+from zzol_relay.django import consumer, declare, get_relay, publish, record, record_all, record_now
 from zzol_relay.django.consumers import declared
 from zzol_relay.django.management.commands.zzol_consumers import Command
 from zzol_relay.django.relays import event_types
@@ -58,7 +58,7 @@ def test_a_subclass_loses_its_undeclared_fields(engine, redis_client):
     with transaction.atomic():
         event = record("dice:A", "rolled", rolled)
         record_all([Event("dice:A", "rolled", rolled)])
-        record_at_commit("dice:A", "rolled", rolled)
+        record_now("dice:A", "rolled", rolled)
     publish("dice:B", "rolled", rolled)
     assert event.data is rolled
     assert column(engine, "SELECT payload FROM zzol_outbox_event") == [b'{"player":"ann","points":4}'] * 3

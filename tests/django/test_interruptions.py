@@ -12,7 +12,7 @@ from tests.support.interruptions import Interrupter
 from tests.support.outbox import column, make_due
 from tests.support.streams import outbox_rows, values
 from tests.support.waiting import wait_until
-from zzol_relay.django import get_relay, record, record_at_commit
+from zzol_relay.django import get_relay, record, record_now
 
 OURS = "zzol_relay.django."
 """Django's own statements are not interrupted: the relay does not see them."""
@@ -21,7 +21,7 @@ OURS = "zzol_relay.django."
 @pytest.mark.extended
 @ON_ONE_DATABASE
 @ON_MYSQLDB_TOO
-@pytest.mark.parametrize("method", [record, record_at_commit])
+@pytest.mark.parametrize("method", [record, record_now])
 def test_an_interruption_at_any_point_propagates_and_loses_no_event(project, engine, redis_client, method):
     project(worker=False)
 

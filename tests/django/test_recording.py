@@ -35,7 +35,7 @@ from zzol_relay import (
     SequenceError,
     UnknownStreamError,
 )
-from zzol_relay.django import apublish, cancel, get_relay, position, publish, record, record_all, record_at_commit
+from zzol_relay.django import apublish, cancel, get_relay, position, publish, record, record_all, record_now
 from zzol_relay.django.threads import like_a_request
 from zzol_relay.testing import run_relay_once, stream_entries
 
@@ -128,7 +128,7 @@ def test_a_caught_deadlock_publishes_nothing(caught_in, engine):
 
     def lock(number):
         if caught_in == "record":
-            record(f"room:locked{number}", "t")
+            record_now(f"room:locked{number}", "t")
         else:
             sql(f"UPDATE shop_order SET total = total + 1 WHERE id = {number}")
 
@@ -301,6 +301,9 @@ def test_the_position_of_a_durable_channel(project):
         record("room:A", "t")
     with transaction.atomic():
         assert (position("room:A").offset, position("room:B").offset) == (1, 0)
+        record("room:A", "t")
+        with pytest.raises(RecordingError, match=r"Call position\(\) first"):
+            position("room:A")
 
 
 def test_the_state_after_a_position_has_no_later_change(project, engine):
@@ -326,8 +329,8 @@ def test_the_state_after_a_position_has_no_later_change(project, engine):
 
 @pytest.mark.extended
 @ON_MYSQLDB_TOO
-def test_a_receiver_that_records_at_the_commit_does_not_deadlock():
-    """One transaction saves orders 1 and 2, and another only order 2. With ``record()``, one gets error 1213."""
+def test_a_receiver_that_records_does_not_deadlock():
+    """One transaction saves orders 1 and 2, and another only order 2. With ``record_now()``, one gets error 1213."""
     one, two = Order.objects.create(name="one"), Order.objects.create(name="two")
     has_recorded = threading.Event()
     has_order_two = threading.Event()
@@ -335,7 +338,7 @@ def test_a_receiver_that_records_at_the_commit_does_not_deadlock():
     def saved(instance, **signal):
         if has_recorded.is_set():
             has_order_two.set()
-        record_at_commit("room:orders", instance.name)
+        record("room:orders", instance.name)
         has_recorded.set()
 
     def save_both():
@@ -360,19 +363,19 @@ def test_a_receiver_that_records_at_the_commit_does_not_deadlock():
 @pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("autocommit", [True, False])
-def test_events_at_the_commit_come_last_and_go_with_their_block(configure, default_database, autocommit):
+def test_events_keep_their_order_and_go_with_their_block(configure, default_database, autocommit):
     configure({"default": default_database | {"AUTOCOMMIT": autocommit}}, {"worker": False})
     with pytest.raises(RecordingError, match="atomic"):
-        record_at_commit("room:A", "t")
+        record("room:A", "t")
     with suppress(ValueError), transaction.atomic():
-        record_at_commit("room:A", "raised")
+        record("room:A", "raised")
         raise ValueError
     with transaction.atomic():
-        record_at_commit("room:A", "last", {"fee": Decimal("1.50")})
+        record("room:A", "first", {"fee": Decimal("1.50")})
         with suppress(ValueError), transaction.atomic():
-            record_at_commit("room:A", "inner")
+            record("room:A", "inner")
             raise ValueError
-        record("room:A", "first")
+        assert record_now("room:A", "last").sequence == 2
     transaction.commit()
     assert published() == [("first", 1), ("last", 2)]
 
@@ -384,7 +387,7 @@ def test_an_error_at_the_commit_rolls_back_whatever_its_kind(engine):
     execute(engine, "DELETE FROM zzol_outbox_channel")
     with pytest.raises(SequenceError), transaction.atomic():
         Order.objects.create(name="ann")
-        record_at_commit("room:A", "new")
+        record("room:A", "new")
     assert Order.objects.count() == 0
 
 

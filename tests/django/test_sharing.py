@@ -14,11 +14,11 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.sharing import Run, by_channel, make_steps, send
 from tests.support.waiting import wait_until
 from zzol_relay import RejectedError, RetryLater
-from zzol_relay.django import record, record_at_commit
+from zzol_relay.django import record, record_now
 
 pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("after_a_burst")]
 
-ACTIONS = ["record", "record at commit", "on_commit", "signal", "savepoint", "undone savepoint"]
+ACTIONS = ["record", "record now", "on_commit", "signal", "savepoint", "undone savepoint"]
 
 
 def make_handler(run):
@@ -38,8 +38,8 @@ def make_handler(run):
             match action:
                 case "record":
                     record(room, "now", number)
-                case "record at commit":
-                    record_at_commit(room, "at-commit", number)
+                case "record now":
+                    record_now(room, "now", number)
                 case "on_commit":
                     transaction.on_commit(after_commit)
                 case "signal":

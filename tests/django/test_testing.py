@@ -42,7 +42,7 @@ from zzol_relay import RecordingError, UnknownStreamError
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.effective_settings.rules import EffectiveSettings
 from zzol_relay.base.effective_settings.sql import read_effective_settings
-from zzol_relay.django import apublish, get_relay, publish, record, record_at_commit
+from zzol_relay.django import apublish, get_relay, publish, record, record_now
 from zzol_relay.django.testing import recorded_events
 from zzol_relay.testing import run_relay_once, stream_entries
 
@@ -59,7 +59,7 @@ class InATransaction(TestCase):
                 raise ValueError
             with transaction.atomic(savepoint=False):
                 with transaction.atomic():
-                    assert record("room:A", "kept").sequence == 1
+                    assert record_now("room:A", "kept").sequence == 1
                 assert events.committed == []
             assert events.committed.types == ["kept"]
             open_room("A")
@@ -88,13 +88,13 @@ class InATransaction(TestCase):
         with recorded_events() as events:
             assert [view("first"), view("second")] == [[], ["first"]]
             with transaction.atomic(savepoint=False):
-                record_at_commit("room:A", "third")
+                record("room:A", "third")
             with suppress(ValueError), transaction.atomic():
-                record_at_commit("room:A", "undone")
+                record("room:A", "undone")
                 assert events.committed.types == ["first", "second", "third"]
                 raise ValueError
             with transaction.atomic():
-                record_at_commit("room:A", "fourth")
+                record("room:A", "fourth")
             assert view("fifth")[-1] == "fourth"
         assert [each.sequence for each in events.committed] == [1, 2, 3, 4, 5]
         assert events.uncommitted.types == ["undone"]

@@ -2,7 +2,7 @@
 
 - ``COMMIT``: ``route``; ``guide`` for the guide's dependencies; or ``function`` or ``request`` for a dependency that
   commits with that scope, and has no limit.
-- ``CALL``: ``record``, ``record_at_commit``, or ``no_relay`` for the control.
+- ``CALL``: ``record``, ``record_now``, or ``no_relay`` for the control.
 - ``WRITE``: ``flush`` takes a connection in the route, ``lock`` also locks the room's row, and ``add`` does neither.
 - ``TASK``: with ``task``, a background task saves a second move in the same room.
 - ``PLAYERS``: requests wait until this many have arrived, so that they are concurrent on a slow machine too.
@@ -83,8 +83,8 @@ def save(session, square, *types):
     for type_ in types:
         if CALL == "record":
             relay.record(session, CHANNEL, type_, {"square": square})
-        elif CALL == "record_at_commit":
-            relay.record_at_commit(session, CHANNEL, type_, {"square": square})
+        elif CALL == "record_now":
+            relay.record_now(session, CHANNEL, type_, {"square": square})
 
 
 async def asave(session, square, *types):
@@ -96,8 +96,8 @@ async def asave(session, square, *types):
     for type_ in types:
         if CALL == "record":
             await relay.arecord(session, CHANNEL, type_, {"square": square})
-        elif CALL == "record_at_commit":
-            await session.run_sync(relay.record_at_commit, CHANNEL, type_, {"square": square})
+        elif CALL == "record_now":
+            await relay.arecord_now(session, CHANNEL, type_, {"square": square})
 
 
 def reply(square):

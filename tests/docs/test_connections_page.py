@@ -37,7 +37,7 @@ def advised(engine, proxy):
 def test_a_commit_fails_and_its_channel_becomes_free(advised, proxy, engine, make_relay):
     relay = make_relay(advised, start=False, mode="polling")
     with Session(advised) as session:
-        relay.record(session, "room:A", "lost")
+        relay.record_now(session, "room:A", "lost")
         proxy.forget_connections()
         with pytest.raises(OperationalError):
             session.commit()

@@ -29,22 +29,21 @@ GUIDE_PATHS = ["/rooms/ABCD/moves", "/rooms/ABCD/async-moves"]
 CELL = ("routes", "commit", "call", "write", "task")
 ADVISED = [
     *itertools.product(ROUTES, ["route"], ["record"], ["flush"], ["no_task", "task"]),
-    *itertools.product(ROUTES, ["guide"], ["record_at_commit"], ["flush"], ["no_task", "task"]),
-    ("typed_def+async", "guide", "record_at_commit", "lock", "task"),
-    ("typed_def", "guide", "record_at_commit", "add", "no_task"),
+    *itertools.product(ROUTES, ["guide"], ["record"], ["flush"], ["no_task", "task"]),
+    ("typed_def+async", "guide", "record", "lock", "task"),
+    ("typed_def", "guide", "record", "add", "no_task"),
 ]
 HANG_WITHOUT_THE_RELAY_TOO = [
-    ("typed_def", "function", "record_at_commit", "flush", "no_task"),
-    ("session_on_loop", "function", "record_at_commit", "flush", "no_task"),
-    ("session_on_loop", "guide", "record_at_commit", "lock", "no_task"),
-    ("def", "request", "record_at_commit", "flush", "task"),
-    ("async", "request", "record_at_commit", "flush", "task"),
+    ("typed_def", "function", "record", "flush", "no_task"),
+    ("session_on_loop", "function", "record", "flush", "no_task"),
+    ("session_on_loop", "guide", "record", "lock", "no_task"),
+    ("def", "request", "record", "flush", "task"),
+    ("async", "request", "record", "flush", "task"),
 ]
 HANG_ONLY_WITH_THE_RELAY = [
-    ("typed_def", "function", "record_at_commit", "add", "no_task"),
-    ("typed_def", "function", "record", "add", "task"),
-    ("session_on_loop", "function", "record_at_commit", "add", "no_task"),
-    ("def+session_on_loop", "guide", "record", "flush", "no_task"),
+    ("typed_def", "function", "record", "add", "no_task"),
+    ("session_on_loop", "function", "record", "add", "no_task"),
+    ("def+session_on_loop", "guide", "record_now", "flush", "no_task"),
 ]
 
 
@@ -183,13 +182,8 @@ async def test_the_control_without_the_relay_saves_all_moves(routes, commit, cal
         await until(lambda: saved_squares(engine) == expected_squares(task))
 
 
-async def test_one_request_gets_200_and_is_not_saved_if_its_task_records_before_the_commit(play, engine):
+@pytest.mark.regular
+async def test_a_move_is_saved_if_its_background_task_records_before_the_commit(play, engine):
     async with play("def", "request", "record", "flush", "task", players=1) as statuses:
-        assert await statuses == [200]
-        assert await squares_when_progress_ends(engine) == []
-
-
-async def test_one_request_with_a_task_is_saved_without_the_relay(play, engine):
-    async with play("def", "request", "no_relay", "flush", "task", players=1) as statuses:
         assert await statuses == [200]
         await until(lambda: saved_squares(engine) == [0, 0])

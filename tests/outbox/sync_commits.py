@@ -1,16 +1,13 @@
 """The ways to record and commit an event with a synchronous session."""
 
-from datetime import timedelta
-
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from tests.support.outbox import column
 
 WAYS = {
-    "record": lambda relay, session, channel: relay.record(session, channel, "sync"),
-    "at the commit": lambda relay, session, channel: relay.record_at_commit(session, channel, "sync"),
-    "scheduled": lambda relay, session, channel: relay.record(session, channel, "sync", at=timedelta(hours=1)),
+    "now": lambda relay, session, channel: relay.record_now(session, channel, "sync"),
+    "at the commit": lambda relay, session, channel: relay.record(session, channel, "sync"),
 }
 
 

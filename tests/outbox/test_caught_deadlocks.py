@@ -88,10 +88,10 @@ def test_a_deadlock_caught_while_recording_publishes_none_of_the_victims_events(
 
     def transact(first: str, second: str, meet: Meet) -> None:
         with Session(engine) as session, session.begin():
-            relay.record(session, event(first, "first"))
+            relay.record_now(session, event(first, "first"))
             meet()
             try:
-                relay.record_all(session, [event(second, "second"), event("C")])
+                relay.record_all(session, [event(second, "second"), Event("room:C", "t", sequence=1)])
             except OperationalError as error:
                 codes.append(error_code(error))
                 session.commit()

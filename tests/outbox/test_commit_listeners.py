@@ -38,7 +38,7 @@ def audit(session):
         session.add(Row(name=f"audit of {row.name}"))
 
 
-@pytest.mark.parametrize("method", ["record", "record_at_commit"])
+@pytest.mark.parametrize("method", ["record", "record_now"])
 def test_a_listener_finds_the_new_objects(engine, listened, make_relay, redis_client, method):
     event.listen(listened, "before_commit", audit)
     relay = make_relay(engine, worker=False)

@@ -192,7 +192,7 @@ def test_an_open_transaction_holds_up_only_the_channel_that_it_has_recorded_in(
     relay: Relay = make_relay(engine, STREAMS)
     impatient = make_engine(engine.url, connect_args={"init_command": "SET innodb_lock_wait_timeout = 1"})
     with Session(engine) as frozen:
-        relay.record(frozen, "room:A", "t", "first")
+        relay.record_now(frozen, "room:A", "t", "first")
         with pytest.raises(DBAPIError, match="Lock wait timeout"):
             record(relay, impatient, "A")
         record(relay, engine, "B")

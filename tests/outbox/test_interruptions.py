@@ -41,10 +41,10 @@ def relay(one_connection, make_relay):
     ("kind", "method", "api"),
     [
         (SoftTimeLimitExceeded, "record", "session"),
-        (SoftTimeLimitExceeded, "record_at_commit", "session"),
+        (SoftTimeLimitExceeded, "record_now", "session"),
         (SoftTimeLimitExceeded, "record", "core"),
         (SoftTimeLimitExceeded, "record_all", "session"),
-        (KeyboardInterrupt, "record_at_commit", "core"),
+        (KeyboardInterrupt, "record_now", "core"),
     ],
 )
 def test_an_interruption_at_any_point_propagates_and_loses_no_event(
@@ -121,7 +121,7 @@ def test_a_task_that_catches_it_cannot_commit_half_an_event(relay, engine, monke
     monkeypatch.setattr(OutboxWriter, "_allocate", allocate_and_interrupt)
     with Session(engine) as session:
         with pytest.raises(kind):
-            relay.record(session, "room:A", "t")
+            relay.record_now(session, "room:A", "t")
         with pytest.raises(PendingRollbackError):
             session.commit()
     assert column(engine, "SELECT last_sequence FROM zzol_outbox_channel") == []
@@ -139,6 +139,7 @@ def test_a_connection_that_is_one_reply_behind_records_nothing(relay, one_connec
         driver._execute_command(3, unread)
         with pytest.raises(RelayError, match="earlier statement"):
             relay.record_all(session, [Event(channel, "t") for channel in channels])
+            session.commit()
     with relay.begin(one_connection) as connection:
         relay.record(connection, "room:A", "t")
     assert [entry.sequence for entry in entries(redis_client)] == [1, 2]

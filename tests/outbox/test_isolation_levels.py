@@ -29,20 +29,20 @@ def several(relay, session, channel):
     return len(relay.record_all(session, [Event(channel, "t")] * 8))
 
 
-def at_commit(relay, session, channel):
-    return len([relay.record_at_commit(session, channel, "t") for _ in range(8)])
+def now(relay, session, channel):
+    return len([relay.record_now(session, channel, "t") for _ in range(8)])
 
 
-def at_commit_with_own_id(relay, session, channel):
-    relay.record_at_commit(session, Event(channel, "t", event_id=uuid.uuid4()))
+def with_own_id(relay, session, channel):
+    relay.record(session, Event(channel, "t", event_id=uuid.uuid4()))
     return 1
 
 
 def rolled_back_in_sql(relay, session, channel):
     relay.record(session, channel, "t")
     session.execute(text("SAVEPOINT mine"))
+    relay.record_now(session, channel, "t")
     relay.record(session, channel, "t")
-    relay.record_at_commit(session, channel, "t")
     session.execute(text("ROLLBACK TO SAVEPOINT mine"))
     return 1
 
@@ -57,7 +57,7 @@ def procedure(relay, session, channel):
     return 1
 
 
-WAYS = (one, several, at_commit, at_commit_with_own_id, rolled_back_in_sql, scheduled_and_cancelled, procedure)
+WAYS = (one, several, now, with_own_id, rolled_back_in_sql, scheduled_and_cancelled, procedure)
 
 
 @pytest.mark.parametrize("level", LEVELS)
@@ -66,9 +66,7 @@ def test_each_way_beside_an_open_transaction(level, engine, database_url, databa
     at_level = engine.execution_options(isolation_level=level)
     failures = []
     for way, is_used_by_both in itertools.product(WAYS, (True, False)):
-        # The manual names these two limits.
-        if level == "SERIALIZABLE" and way is at_commit_with_own_id:
-            continue
+        # The manual names this limit.
         if database_server.kind == "mysql" and level in LEVELS[2:] and way is rolled_back_in_sql:
             continue
         # The server plans a query by the size of the table, and scans a small one.

@@ -31,7 +31,7 @@ def selects(connection):
 def test_a_commit_right_after_recording_reads_nothing(relay, engine, redis_client):
     with relay.begin(engine) as connection:
         before = selects(connection)
-        relay.record(connection, "room:A", "t", 1)
+        relay.record_now(connection, "room:A", "t", 1)
         relay.record(connection, "room:B", "t", 2)
         driver = connection.connection.dbapi_connection
     with driver.cursor() as cursor:
@@ -42,7 +42,7 @@ def test_a_commit_right_after_recording_reads_nothing(relay, engine, redis_clien
 
 def lose_and_insert_the_same_id(driver, send):
     """The server's last reply then looks exactly like that to the relay's INSERT."""
-    row_id = driver.insert_id()
+    row_id = driver.insert_id() or 1
     send("ROLLBACK TO SAVEPOINT mine")
     send(f"INSERT INTO note VALUES ({row_id})")
     assert driver.insert_id() == row_id
@@ -88,13 +88,14 @@ def by_a_new_login(driver):
     ],
     indirect=["engine_driver"],
 )
-def test_an_event_that_was_lost_through_the_bare_driver_is_not_published(relay, engine, redis_client, lose):
+@pytest.mark.parametrize("method", ["record", "record_now"])
+def test_an_event_that_was_lost_through_the_bare_driver_is_not_published(relay, engine, redis_client, lose, method):
     execute(engine, "CREATE PROCEDURE give_up() BEGIN ROLLBACK; SIGNAL SQLSTATE '45000'; END")
     with relay.begin(engine) as connection:
         driver = connection.connection.dbapi_connection
         driver.login = (engine.url.username, engine.url.password or "", engine.url.database)
         connection.exec_driver_sql("SAVEPOINT mine")
-        relay.record(connection, "room:A", "t", "lost")
+        getattr(relay, method)(connection, "room:A", "t", "lost")
         lose(driver)
     assert outbox_rows(engine) == []
     assert values(redis_client) == []

@@ -39,7 +39,7 @@ def start_statement(threads, engine, holder, statement, then):
 async def test_a_session_waits_for_a_holder_whose_thread_runs_a_slow_statement(producer, engine, monkeypatch):
     monkeypatch.setattr(loop_locks, "_ACTIVE_HOLDER_TIMEOUT_SECONDS", 60)
     with Session(engine) as holder, ThreadPoolExecutor() as threads:
-        producer.record(holder, "room:A", "first")
+        producer.record_now(holder, "room:A", "first")
         start_statement(threads, engine, holder, "SELECT SLEEP(1.5)", holder.commit)
         commit(producer, engine)
     assert types(engine) == ["first", "sync"]
@@ -47,7 +47,7 @@ async def test_a_session_waits_for_a_holder_whose_thread_runs_a_slow_statement(p
 
 async def test_a_session_is_refused_when_the_holders_thread_has_finished_without_a_commit(producer, engine):
     with Session(engine) as holder, ThreadPoolExecutor() as threads:
-        producer.record(holder, "room:A", "first")
+        producer.record_now(holder, "room:A", "first")
         start_statement(threads, engine, holder, "SELECT SLEEP(0.5)", lambda: None)
         with pytest.raises(RecordingError, match="another Session"):
             commit(producer, engine)
@@ -57,7 +57,7 @@ async def test_the_wait_ends_if_the_holders_statement_waits_for_the_loop(produce
     execute(engine, "CREATE TABLE seat (id INT PRIMARY KEY)")
     with Session(engine) as holder, ThreadPoolExecutor() as threads, Session(engine) as third:
         third.execute(text("INSERT INTO seat VALUES (1)"))
-        producer.record(holder, "room:A", "first")
+        producer.record_now(holder, "room:A", "first")
         start_statement(threads, engine, holder, "INSERT INTO seat VALUES (1)", holder.commit)
         with pytest.raises(RecordingError, match="another Session"):
             commit(producer, engine)
@@ -68,7 +68,7 @@ async def test_a_rollback_of_a_new_channel_lets_both_waiters_commit(producer, en
     """The waiter on the loop makes one attempt, and notices the rollback without another."""
     monkeypatch.setattr(loop_locks, "_RETRY_INTERVAL_SECONDS", 600)
     with Session(engine) as holder, ThreadPoolExecutor() as threads:
-        producer.record(holder, "room:A", "first")
+        producer.record_now(holder, "room:A", "first")
         on_a_thread = threads.submit(commit, producer, engine)
         start_statement(threads, engine, holder, "SELECT SLEEP(0.3)", holder.rollback)
         commit(producer, engine)
@@ -85,7 +85,7 @@ def test_a_session_waits_for_a_slow_commit(driver, run, engine, make_relay):
         url = engine.url.set(drivername=f"mysql+{driver}")
         async_engine = create_async_engine(url, connect_args={"port": proxy.port})
         async with AsyncSession(async_engine) as holder:
-            await relay.arecord(holder, "room:A", "async")
+            await relay.arecord_now(holder, "room:A", "async")
             proxy.stall("client")
             committing = asyncio.create_task(holder.commit())
             # The task writes its COMMIT in one iteration, and an older uvloop sends it before the next.
@@ -116,7 +116,7 @@ def test_a_commit_that_uvloop_has_not_sent_causes_no_lock_timeout(driver, produc
 
     async def play():
         async with AsyncSession(async_engine) as holder:
-            await producer.arecord(holder, "room:A", "async")
+            await producer.arecord_now(holder, "room:A", "async")
             _, error = await asyncio.gather(holder.commit(), commit_in_same_iteration(), return_exceptions=True)
         await async_engine.dispose()
         return error

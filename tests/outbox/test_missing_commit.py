@@ -44,7 +44,7 @@ def request(relay, session, steps):
         "bare": lambda: session.connection().exec_driver_sql(INSERT.text, execution_options={"no_parameters": True}),
         "read": lambda: session.get(Move, 1),
         "record": lambda: relay.record(session, "room:A", "moved", "secret"),
-        "record_at_commit": lambda: relay.record_at_commit(session, "room:A", "moved", "secret"),
+        "record_now": lambda: relay.record_now(session, "room:A", "moved", "secret"),
         "other": lambda: relay.record(session, "room:A", "left"),
         "schedule": lambda: relay.record(session, "room:A", "expired", at=timedelta(hours=1)),
         "savepoint": session.begin_nested,
@@ -59,7 +59,7 @@ def request(relay, session, steps):
 
 
 @pytest.mark.parametrize(
-    "steps", ["add commit record", "add commit read record read", "sql commit record_at_commit savepoint read undo"]
+    "steps", ["add commit record", "add commit read record read", "sql commit record_now savepoint read undo"]
 )
 def test_a_missing_commit_warns_once(steps, relay, engine, caplog):
     for _ in range(2):

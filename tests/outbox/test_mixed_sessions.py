@@ -30,7 +30,7 @@ async def test_a_blocking_session_fails_at_once_and_the_async_session_commits(wa
     # The channel is new in the first round.
     for _ in range(2):
         async with AsyncSession(async_engine) as holder, holder.begin():
-            await producer.arecord(holder, "room:A", "async")
+            await producer.arecord_now(holder, "room:A", "async")
             with pytest.raises(RecordingError, match=r"AsyncSession on this event loop.*asyncio\.to_thread"):
                 commit(producer, engine, way=way)
     assert types(engine) == ["async", "async"]
@@ -39,11 +39,11 @@ async def test_a_blocking_session_fails_at_once_and_the_async_session_commits(wa
 
 @ON_ONE_DATABASE
 async def test_commits_of_both_kinds_race_for_one_channel(producer, engine, async_engine):
-    """The channel of ``record_at_commit()`` is locked only inside the commit, between two of its awaits."""
+    """The channel of ``record()`` is locked only inside the commit, between two of its awaits."""
 
     async def commit_async():
         async with AsyncSession(async_engine) as session, session.begin():
-            await session.run_sync(producer.record_at_commit, "room:A", "async")
+            await producer.arecord(session, "room:A", "async")
 
     other = asyncio.create_task(commit_async())
     locked = asyncio.Event()
@@ -64,14 +64,14 @@ async def test_commits_of_both_kinds_race_for_one_channel(producer, engine, asyn
 @ON_ONE_DATABASE
 async def test_what_need_not_wait_for_the_loop_is_not_refused(producer, engine, async_engine):
     async with AsyncSession(async_engine) as holder:
-        await producer.arecord(holder, "room:A", "async")
+        await producer.arecord_now(holder, "room:A", "async")
         commit(producer, engine, "room:other")
         on_a_thread = asyncio.create_task(asyncio.to_thread(commit, producer, engine))
         await holder.commit()
         await on_a_thread
 
         # The server has ended this transaction, and the session does not know that.
-        await producer.arecord(holder, "room:A", "killed")
+        await producer.arecord_now(holder, "room:A", "killed")
         execute(engine, f"KILL {await holder.scalar(text('SELECT CONNECTION_ID()'))}")
         commit(producer, engine)
         await holder.invalidate()
@@ -95,8 +95,8 @@ async def test_the_first_mixed_use_warns(producer, engine, async_engine, caplog)
 @ON_ONE_DATABASE
 async def test_a_session_of_another_task_on_the_loop_counts_too(producer, engine):
     with Session(engine) as holder, holder.begin():
-        producer.record(holder, "room:A", "first")
-        producer.record(holder, "room:A", "second")
+        producer.record_now(holder, "room:A", "first")
+        producer.record_now(holder, "room:A", "second")
         with pytest.raises(RecordingError, match="another Session on this event loop"):
             commit(producer, engine)
     assert types(engine) == ["first", "second"]
@@ -131,12 +131,12 @@ async def test_a_server_that_rolls_back_at_a_lock_timeout_keeps_the_waiters_data
         execute(own, "CREATE TABLE move (id INT PRIMARY KEY)")
         relay = make_relay(own, worker=False, mode="polling", start=False)
         with Session(own) as holder, Session(own) as waiter, waiter.begin():
-            relay.record(holder, "room:A", "first")
+            relay.record_now(holder, "room:A", "first")
             with pytest.raises(RecordingError, match="another Session"):
                 commit(relay, own)
             monkeypatch.setattr(Sequences, "try_lock", commit_after_first_attempt)
             waiter.execute(text("INSERT INTO move VALUES (1)"))
-            relay.record(waiter, "room:A", "second")
+            relay.record_now(waiter, "room:A", "second")
         assert types(own) == ["first", "second"]
         assert column(own, "SELECT id FROM move") == [1]
         relay.stop()

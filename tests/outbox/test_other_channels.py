@@ -23,8 +23,8 @@ LATER = timedelta(hours=1)
 
 def everything(relay, session, channel):
     """Each way to record, one after the other."""
-    relay.record_at_commit(session, channel, "t")
     relay.record(session, channel, "t")
+    relay.record_now(session, channel, "t")
     # The manual names the limit for ids of your own at SERIALIZABLE.
     is_serializable = session.connection().get_isolation_level() == "SERIALIZABLE"
     own_id = None if is_serializable else uuid.uuid4()
@@ -35,17 +35,17 @@ def everything(relay, session, channel):
     session.execute(text("CALL zzol_record(:channel, 't', '1')"), {"channel": channel})
     session.execute(text("CALL zzol_record_at(:channel, 't', '1', '2100-01-01', @id)"), {"channel": channel})
     session.execute(text("CALL zzol_cancel(@id, @cancelled)"))
-    relay.cancel(session, relay.record_at_commit(session, channel, "t").event_id)
-    relay.record_at_commit(session, channel, "t")
+    relay.record(session, channel, "t")
 
 
 def one_at_commit(relay, session, channel):
-    relay.record_at_commit(session, channel, "t")
+    relay.record(session, channel, "t")
 
 
 def several_at_commit(relay, session, channel):
     for suffix in "abc":
-        relay.record_at_commit(session, channel + suffix, "t")
+        relay.record(session, channel + suffix, "t")
+    session.execute(text("DO 1"))
 
 
 def fill(engine, relay):
@@ -93,5 +93,5 @@ def test_at_each_statement_of_an_open_transaction(level, tables, engine, databas
             event.listen(session.connection(), "after_cursor_execute", let_another_pass)
             way(producer, session, f"room:{way.__name__}")
     assert waited == []
-    assert next(numbers) > 30
+    assert next(numbers) > 25
     assert column(engine, "SELECT COUNT(*) FROM zzol_outbox_event WHERE channel NOT LIKE 'room:old%'") == [11]

@@ -46,7 +46,7 @@ def relay(engine: Engine, make_relay: Any) -> Relay:
     return make_relay(engine, worker=False)
 
 
-@pytest.fixture(params=["record", "record_at_commit"])
+@pytest.fixture(params=["record", "record_now"])
 def record(request: pytest.FixtureRequest, relay: Relay) -> Any:
     """Both methods keep the promises of a test that uses this."""
     return getattr(relay, request.param)
@@ -158,13 +158,13 @@ def test_a_commit_that_raises_publishes_nothing(record, engine, redis_client, fa
     assert facts.of(Recorded) == []
 
 
-def test_record_all_locks_in_sorted_order_and_returns_in_the_given_order(relay, engine, redis_client, session):
+def test_record_all_keeps_the_given_order(relay, engine, redis_client, session):
     given = [room_event("C", data=1), room_event("A", data=2), room_event("C", data=3), room_event("B", data=4)]
     recorded = relay.record_all(session, given)
     session.commit()
     assert [e.data for e in recorded] == [1, 2, 3, 4]
     assert [e.sequence for e in recorded] == [1, 1, 2, 1]
-    assert [row.channel for row in outbox_rows(engine)] == ["room:A", "room:B", "room:C", "room:C"]
+    assert [row.channel for row in outbox_rows(engine)] == ["room:C", "room:A", "room:C", "room:B"]
     check_order(entries(redis_client))
     assert relay.record_all(session, []) == []
 
@@ -287,7 +287,7 @@ def test_a_missing_row_of_outbox_channel_is_named_in_the_error(relay, given, ses
     session.commit()
     session.execute(text("DELETE FROM zzol_outbox_channel"))
     with pytest.raises(SequenceError, match="zzol_outbox_channel is behind"):
-        relay.record(session, room_event(sequence=given))
+        relay.record_now(session, room_event(sequence=given))
 
 
 @pytest.mark.extended

@@ -37,7 +37,7 @@ def test_python_records_behind_commits_that_are_newer_than_its_snapshot(engine, 
         producer.record(session, "room:C", "t", at=HOUR)
         assert producer.cancel(session, timer.event_id)
         session.commit()
-        assert outbox_rows(engine, "channel, sequence")[3:] == [("room:A", 2), ("room:B", 7)]
+        assert outbox_rows(engine, "channel, sequence")[3:] == [("room:B", 7), ("room:A", 2)]
 
         if database_server.version.startswith("11."):
             # The application's own rows are still protected.
@@ -129,9 +129,9 @@ def test_events_reach_the_relay_from_a_session_in_another_database(
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-def test_record_at_commit_ignores_a_translation_of_the_relays_own_database(engine, producer):
+def test_record_ignores_a_translation_of_the_relays_own_database(engine, producer):
     translating = engine.execution_options(schema_translate_map={engine.url.database: "tenant"})
     with Session(translating) as session, session.begin():
-        producer.record_at_commit(session, "room:A", "t")
+        producer.record(session, "room:A", "t")
         session.execute(text("SELECT 1"))
     assert column(engine, "SELECT event_type FROM zzol_outbox_event") == ["t"]

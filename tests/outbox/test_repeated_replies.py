@@ -16,8 +16,8 @@ pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 CAUSE = Event("room:A", "ended", event_id=uuid.UUID(int=1))
 CURE = "event.reply(type, data, event_id=None)"
 WAYS = {
-    "now": lambda relay, session, event: relay.record(session, event),
-    "at commit": lambda relay, session, event: relay.record_at_commit(session, event),
+    "now": lambda relay, session, event: relay.record_now(session, event),
+    "at commit": lambda relay, session, event: relay.record(session, event),
     "later": lambda relay, session, event: relay.record(session, event, at=timedelta(hours=1)),
 }
 

@@ -1,6 +1,7 @@
 """How many statements recording takes. Each is a round trip, and some are made while channels are locked."""
 
 import uuid
+from datetime import timedelta
 
 import pytest
 from sqlalchemy import event, text
@@ -32,6 +33,11 @@ def in_rooms(rooms, **fields):
     return [Event(f"room:{room}", "t", number, **fields) for number, room in enumerate(rooms)]
 
 
+def record_all_now(relay, target, events):
+    """A chosen sequence number has the same effect."""
+    return relay._process.outbox.recorder.record_all(target, events, now=True)
+
+
 def check_published(engine, redis_client, count):
     """Each row is marked with the entry of its own event."""
     wait_until(lambda: statuses(engine) == {"PUBLISHED": count})
@@ -39,16 +45,27 @@ def check_published(engine, redis_client, count):
     assert marked == {(entry.event_id, entry.entry_id) for entry in entries_in_order(redis_client)}
 
 
+def record_and_schedule(relay, session):
+    relay.record(session, "room:A", "t")
+    relay.record(session, "room:A", "t", at=timedelta(hours=1))
+
+
+def record_and_write(relay, session, rooms):
+    relay.record_all(session, in_rooms(rooms))
+    session.execute(text("INSERT INTO note VALUES ()"))
+
+
 WAYS = {
     "one record": (1, 5, lambda relay, session: relay.record(session, "room:A", "t")),
     "100 in one channel": (100, 10, lambda relay, session: relay.record_all(session, in_rooms("A" * 100))),
     "100 in 100 channels": (100, 10, lambda relay, session: relay.record_all(session, in_rooms(range(100)))),
-    "one at the commit": (1, 7, lambda relay, session: relay.record_at_commit(session, "room:A", "t")),
-    "ten at the commit": (
-        10,
-        20,
-        lambda relay, session: [relay.record_at_commit(session, e) for e in in_rooms(range(10))],
-    ),
+    "one now": (1, 5, lambda relay, session: relay.record_now(session, "room:A", "t")),
+    "two records": (2, 7, lambda relay, session: [relay.record(session, each) for each in in_rooms("BA")]),
+    "ten records": (10, 7, lambda relay, session: [relay.record(session, each) for each in in_rooms(range(10))]),
+    "own id": (1, 5, lambda relay, session: relay.record(session, Event("room:A", "t", event_id=uuid.uuid4()))),
+    "a timer last": (1, 6, record_and_schedule),
+    "a write last": (1, 9, lambda relay, session: record_and_write(relay, session, "A")),
+    "100 and a write": (100, 11, lambda relay, session: record_and_write(relay, session, range(100))),
 }
 
 
@@ -144,14 +161,14 @@ def test_given_sequences_mix_with_others(relay, engine, redis_client):
 @pytest.mark.extended
 def test_the_error_names_the_event_that_was_refused(relay, engine):
     with relay.begin(engine) as connection:
-        first, _ = relay.record_all(connection, in_rooms("AB"))
+        first, _ = record_all_now(relay, connection, in_rooms("AB"))
         again = Event("room:D", "t", "secret", event_id=first.event_id)
         with pytest.raises(InvalidEventError, match=str(first.event_id)) as caught:
-            relay.record_all(connection, [*in_rooms("CE"), again])
+            record_all_now(relay, connection, [*in_rooms("CE"), again])
         assert "secret" not in f"{caught.value.__cause__} {caught.value.__cause__.__context__}"
         connection.execute(text("DELETE FROM zzol_outbox_channel WHERE channel = 'room:B'"))
         with pytest.raises(SequenceError, match=r"room:B.*zzol_outbox_channel is behind"):
-            relay.record_all(connection, in_rooms("ABC"))
+            record_all_now(relay, connection, in_rooms("ABC"))
     assert outbox_rows(engine, "channel") == [("room:A",), ("room:B",)]
     assert column(engine, "SELECT last_sequence FROM zzol_outbox_channel") == [1]
 
@@ -162,17 +179,17 @@ def test_record_all_waits_only_for_its_own_channels_and_locks_them_in_order(rela
     with relay.begin(engine) as connection:
         relay.record_all(connection, in_rooms("ABCD"))
     with Session(engine) as holder, Session(engine) as session:
-        relay.record(holder, "room:B", "t")
+        relay.record_now(holder, "room:B", "t")
         session.execute(text("SET innodb_lock_wait_timeout = 1"))
-        assert [each.sequence for each in relay.record_all(session, in_rooms("DCA"))] == [2, 2, 2]
+        assert [each.sequence for each in record_all_now(relay, session, in_rooms("DCA"))] == [2, 2, 2]
         # No gap is locked either.
-        relay.record(holder, "room:CC", "t")
+        relay.record_now(holder, "room:CC", "t")
         session.rollback()
         # Otherwise the rollback to our savepoint would release all locks.
         session.execute(text("INSERT INTO note VALUES ()"))
         session.execute(text("SET innodb_lock_wait_timeout = 1"))
         with pytest.raises(OperationalError, match="Lock wait"):
-            relay.record_all(session, in_rooms("DBA"))
+            record_all_now(relay, session, in_rooms("DBA"))
         free = "SELECT channel FROM zzol_outbox_channel WHERE channel IN ('room:A', 'room:D') FOR UPDATE SKIP LOCKED"
         assert column(engine, free) == ["room:D"]
 
@@ -183,24 +200,27 @@ def test_record_all_neither_begins_the_snapshot_nor_depends_on_it(relay, one_con
     count_notes = text("SELECT COUNT(*) FROM note")
     with Session(one_connection) as session:
         session.execute(text("/*M!110602 SET innodb_snapshot_isolation = OFF */"))
-        relay.record_all(session, in_rooms("AB"))
+        relay.record(session, Event("room:A", "t", event_id=uuid.uuid4()))
+        session.execute(text("DO 1"))
+        record_all_now(relay, session, in_rooms("AB"))
         execute(engine, "INSERT INTO note VALUES ()")
         assert session.scalar(count_notes) == 1
         session.execute(text("/*M!110602 SET innodb_snapshot_isolation = ON */"))
         with relay.begin(engine) as other:
             relay.record_all(other, in_rooms("CD"))
-        assert [each.sequence for each in relay.record_all(session, in_rooms("CD"))] == [2, 2]
+        assert [each.sequence for each in record_all_now(relay, session, in_rooms("CD"))] == [2, 2]
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("by", ["this transaction", "another one"])
-def test_an_event_that_was_rolled_back_is_not_taken_for_a_later_one(relay, engine, redis_client, facts, by):
+@pytest.mark.parametrize("channel", ["room", "room:A"])
+def test_an_event_that_was_rolled_back_is_not_taken_for_a_later_one(relay, engine, redis_client, facts, by, channel):
     same = uuid.uuid4()
     with relay.begin(engine) as connection:
         connection.exec_driver_sql("SAVEPOINT mine")
-        relay.record_all(connection, [Event("room", "t", "lost"), Event("room", "t", "lost too", event_id=same)])
+        relay.record_all(connection, [Event(channel, "t", "lost"), Event(channel, "t", "lost too", event_id=same)])
         connection.exec_driver_sql("ROLLBACK TO SAVEPOINT mine")
-        kept = [Event("room", "t", "first"), Event("room", "t", "second", event_id=same)]
+        kept = [Event(channel, "t", "first"), Event(channel, "t", "second", event_id=same)]
         if by == "this transaction":
             relay.record_all(connection, kept)
         else:

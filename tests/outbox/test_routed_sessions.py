@@ -66,14 +66,14 @@ WRITES = {
 }
 RECORDS = {
     "record": lambda relay, session: relay.record(session, "room:A", "t"),
-    "at_commit": lambda relay, session: relay.record_at_commit(session, "room:A", "t"),
+    "now": lambda relay, session: relay.record_now(session, "room:A", "t"),
     "scheduled": lambda relay, session: relay.record(session, "room:A", "t", at=timedelta(hours=1)),
 }
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    ("write", "record"), [*((write, "record") for write in WRITES), ("flush", "at_commit"), ("flush", "scheduled")]
+    ("write", "record"), [*((write, "record") for write in WRITES), ("flush", "now"), ("flush", "scheduled")]
 )
 def test_an_event_alone_on_its_connection_is_refused_and_nothing_is_saved(relay, engine, session, write, record):
     steps = [lambda: WRITES[write](session), lambda: RECORDS[record](relay, session)]

@@ -1,4 +1,4 @@
-"""Connections and Sessions that share a transaction. Each test runs with ``record()`` and ``record_at_commit()``."""
+"""Connections and Sessions that share a transaction. Each test runs with ``record()`` and ``record_now()``."""
 
 import pytest
 from sqlalchemy import text
@@ -18,7 +18,7 @@ def relay(engine, make_relay):
     return make_relay(engine, worker=False)
 
 
-@pytest.fixture(params=["record", "record_at_commit"])
+@pytest.fixture(params=["record", "record_now"])
 def record(request, relay):
     """``record(target, number)``"""
     return lambda target, number: getattr(relay, request.param)(target, "room:A", "t", number)

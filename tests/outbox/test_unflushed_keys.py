@@ -10,7 +10,7 @@ from zzol_relay import Event, InvalidEventError
 WAYS = {
     "record": lambda relay, session, event: relay.record(session, event),
     "record_all": lambda relay, session, event: relay.record_all(session, [Event("room:A", "other"), event]),
-    "record_at_commit": lambda relay, session, event: relay.record_at_commit(session, event),
+    "record_now": lambda relay, session, event: relay.record_now(session, event),
     "scheduled": lambda relay, session, event: relay.record(session, event, at=timedelta(hours=1)),
     "canceled": lambda relay, session, event: relay.cancel(session, channel=event.channel, name="turn"),
     "timer name": lambda relay, session, event: relay.record(session, "room", "t", at="1h", name=event.key),

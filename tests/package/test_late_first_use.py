@@ -38,7 +38,7 @@ def test_in_a_listener_of_all_sessions(moment, run_child, sqlite_engine, env):
         relay = make_relay()
         if sys.argv[1] == "before_commit":
             relay.record(session, "room:A", "now")
-            relay.record_at_commit(session, "room:A", "last")
+            relay.record(session, "room:A", "last")
         print("made")
 
     with Session(engine) as session, session.begin():
@@ -75,7 +75,7 @@ def test_when_the_program_exits(run_child, sqlite_engine, env):
     def say_goodbye():
         relay = make_relay()
         with relay.begin(engine) as connection:
-            print(relay.record(connection, "room:A", "goodbye").sequence)
+            print(relay.record_now(connection, "room:A", "goodbye").sequence)
     """
     child = run_child(START + script, **env)
     assert child.output() == ["1"], child.errors

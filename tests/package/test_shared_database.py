@@ -20,5 +20,5 @@ def test_the_rows_of_the_last_test_block_no_insert(_databases, database_server, 
             relay.begin(engine) as second,
         ):
             second.execute(text("SET innodb_lock_wait_timeout = 1"))
-            assert relay.record(first, "room:A", "t").sequence == 1
-            assert relay.record(second, "room:B", "t").sequence == 1
+            assert relay.record_now(first, "room:A", "t").sequence == 1
+            assert relay.record_now(second, "room:B", "t").sequence == 1

@@ -48,7 +48,7 @@ def test_events_are_seen_although_the_fixture_rolls_back(relay, outside, redis_c
     with recorded_events(relay) as events:
         with joined(outside, mode) as session:
             completed = relay.record(session, room_event())
-            assert events == [completed]
+            assert events.one().event_id == completed.event_id
             assert events.committed == []
             session.commit()
         assert events.committed == [completed]
@@ -153,7 +153,7 @@ def test_filters_and_their_error_messages(relay, outside):
         "expected exactly one event with type='room.created', found 2; 3 recorded:\n"
         "  room.created [room:A #1] {'host': 'ann', 'seats': 4}\n"
         "  room.closed [room:A #2] None\n"
-        "  room.created [room:B #1] {'host': 'bob'} (not committed)"
+        "  room.created [room:B] {'host': 'bob'} (not committed)"
     )
     with pytest.raises(AssertionError, match=r"expected no event with type='room.closed', found 1"):
         events.none(type="room.closed")

@@ -145,7 +145,7 @@ async def test_a_locked_channel_is_named_as_the_cause(relay, engine, schedule, m
     monkeypatch.setattr("zzol_relay.testing.timers.run_relay_once", lambda relay, timeout: None)
     schedule(100, "tick")
     with relay.begin(engine) as connection:
-        relay.record(connection, "room:A", "moved")
+        relay.record_now(connection, "room:A", "moved")
         with pytest.raises(AssertionError, match="an open transaction holds its channel"):
             await pass_time(relay, 100, timeout=0.1)
 

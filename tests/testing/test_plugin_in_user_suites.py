@@ -193,7 +193,7 @@ from sqlalchemy.orm import Session
 @pytest.mark.parametrize("case", ["our engine fails", "next", "its own engine fails", "last"])
 def test_it(zzol_relay, zzol_engine, case):
     session = Session(create_engine(zzol_engine.url) if "own" in case else zzol_engine)
-    assert zzol_relay.record(session, "room:A", "moved").sequence == 1
+    assert zzol_relay.record_now(session, "room:A", "moved").sequence == 1
     assert "fails" not in case
     session.commit()
 """

@@ -7,6 +7,6 @@ from zzol_relay import Event
 RECORDERS = {
     "record": lambda relay, session, event: relay.record(session, event),
     "record_all": lambda relay, session, event: relay.record_all(session, [Event("chat:A", "said"), event]),
-    "at_commit": lambda relay, session, event: relay.record_at_commit(session, event),
+    "now": lambda relay, session, event: relay.record_now(session, event),
     "scheduled": lambda relay, session, event: relay.record(session, event, at=timedelta(hours=1)),
 }

@@ -79,7 +79,7 @@ def test_old_entries_are_reported_migrated_and_handled_once(cli, engine, make_re
     # The new tables count from 1 again.
     with Session(engine) as session, session.begin():
         for key in ("order/김:A", "order/B"):
-            assert relay.record(session, f"shop:{key}", "paid", "new").sequence == 1
+            assert relay.record_now(session, f"shop:{key}", "paid", "new").sequence == 1
     wait_until(lambda: len(handled) == 15)
     assert [data for key, data in handled if key == "order/김:A"] == [2, 3, 4, 5, 6, 7, 8, "new"]
     assert [data for key, data in handled if key == "order/B"] == [2, 4, 5, 6, 7, 8, "new"]

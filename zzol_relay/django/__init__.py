@@ -25,7 +25,7 @@ from zzol_relay.django.asgi import with_hub
 from zzol_relay.django.consumers import consumer
 from zzol_relay.django.dashboard import dashboard_urls
 from zzol_relay.django.declarations import declare
-from zzol_relay.django.events import apublish, cancel, position, publish, record, record_all, record_at_commit
+from zzol_relay.django.events import apublish, cancel, position, publish, record, record_all, record_now
 from zzol_relay.django.relays import get_relay
 
 __all__ = [
@@ -39,6 +39,6 @@ __all__ = [
     "publish",
     "record",
     "record_all",
-    "record_at_commit",
+    "record_now",
     "with_hub",
 ]

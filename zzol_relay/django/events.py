@@ -28,7 +28,7 @@ from zzol_relay.django.databases import borrowed
 from zzol_relay.django.private import in_tests
 from zzol_relay.django.relays import event_types, running_relay
 from zzol_relay.django.replicas import install_router
-from zzol_relay.django.transactions import atomic_connection, join_transaction
+from zzol_relay.django.transactions import atomic_connection, join_transaction, refuse_position
 from zzol_relay.hub.position import Position
 from zzol_relay.outbox.recorder import listed_events
 
@@ -52,8 +52,8 @@ def record(
     """Record an event in the current ``transaction.atomic()`` block, to be published when the transaction commits.
 
     ``data`` can be anything that ``DjangoJSONEncoder`` accepts. To set more fields, pass an ``Event`` instead of the
-    channel. To schedule the event, pass a time or a delay as ``at``. Returns the event with its ID and timestamp. It
-    also has a sequence number, unless it is scheduled or its channel has no key.
+    channel. To schedule the event, pass a time or a delay as ``at``. Returns the event with its ID and timestamp. Its
+    channel is locked and its ``sequence`` assigned only at the commit, so you can call this anywhere in the block.
 
     A scheduled event with a ``name`` replaces the channel's waiting event of that name.
 
@@ -73,11 +73,7 @@ def record(
 
 
 def record_all(events: Iterable[Event], *, using: str | None = None) -> list[Event]:
-    """Record several events at once. If any event is invalid, none are recorded.
-
-    Use this when the events span several channels, because separate ``record()`` calls could deadlock with another
-    transaction.
-    """
+    """Record several events at once. If any event is invalid, none are recorded."""
     input_events = [_event(event, "", None) for event in listed_events(events)]
     if not input_events:
         return []
@@ -87,20 +83,17 @@ def record_all(events: Iterable[Event], *, using: str | None = None) -> list[Eve
         return recorder.record_all(join_transaction(wrapper, recorder), input_events)
 
 
-def record_at_commit(channel: str | Event, type: str = "", data: Any = None, *, using: str | None = None) -> Event:
-    """Like ``record``, but write the event to the outbox just before the commit. Use this in signal receivers.
+def record_now(channel: str | Event, type: str = "", data: Any = None, *, using: str | None = None) -> Event:
+    """Like ``record``, but lock the channel and assign the event's sequence number now instead of at the commit.
 
-    Channels are locked at commit time, in sorted order and after your own rows, so these locks can't deadlock with your
-    row locks. The event is validated and its data is captured immediately. It is discarded if the enclosing block is
-    rolled back.
-
-    Returns the event with its ID and timestamp. It has no sequence number yet, and you can't supply one.
+    Use this only if you need the number or the lock inside the transaction. The channel stays locked until the commit,
+    so any lock that you take afterward can cause a deadlock.
     """
     event = _event(channel, type, data)
     alias = alias_of(using, event.stream)
     with atomic_connection(alias) as wrapper:
         recorder = process_of(running_relay(alias)).outbox.recorder
-        return recorder.record_at_commit(join_transaction(wrapper, recorder), event)
+        return recorder.record_all(join_transaction(wrapper, recorder), (event,), now=True)[0]
 
 
 def cancel(
@@ -132,6 +125,7 @@ def position(channel: str, *, using: str | None = None) -> Position:
     with atomic_connection(alias) as wrapper:
         relay = running_relay(alias)
         install_router()
+        refuse_position(wrapper, channel)
         connection = borrowed(wrapper)
         try:
             with discarding_if_interrupted(wrapper.close):

@@ -12,6 +12,7 @@ A ``TestCase`` never commits, so the end of the application's outermost ``atomic
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -49,15 +50,28 @@ def atomic_connection(alias: str) -> Iterator[Any]:
         wrapper.rollback_exc = django_error(wrapper, error)
         raise wrapper.rollback_exc from error.orig
     except SchemaError as error:
-        first = "" if apps.is_installed("zzol_relay.django") else 'add "zzol_relay.django" to INSTALLED_APPS, and '
-        raise SchemaError(
-            f"the relay's tables are not in the database {alias!r}; {first}run 'manage.py migrate --database {alias}'"
-        ) from error.__cause__
+        raise _not_migrated(alias) from error.__cause__
+
+
+def _not_migrated(alias: str) -> SchemaError:
+    first = "" if apps.is_installed("zzol_relay.django") else 'add "zzol_relay.django" to INSTALLED_APPS, and '
+    return SchemaError(
+        f"the relay's tables are not in the database {alias!r}; {first}run 'manage.py migrate --database {alias}'"
+    )
 
 
 def join_transaction(wrapper: Any, recorder: Recorder) -> OpenTransaction:
     """Return the recorder's state for this connection's open transaction, joining the transaction if necessary."""
     return _tracker_for(wrapper).join(recorder)
+
+
+def refuse_position(wrapper: Any, channel: str) -> None:
+    """Raise ``RecordingError`` if the open transaction has an event in the channel that waits for the commit."""
+    commit_in_test(wrapper)
+    tracker: _TransactionTracker | None = vars(wrapper).get(_KEY)
+    if tracker is not None and tracker.is_connected:
+        for recorded in tracker.recorded.values():
+            recorded.refuse_position(channel)
 
 
 def after_commit(wrapper: Any, callback: Callable[[list[Any]], None], item: Hashable) -> None:
@@ -104,8 +118,8 @@ class _TransactionTracker:
     def __init__(self, wrapper: Any) -> None:
         self._wrapper = wrapper
         self._driver_connection = wrapper.connection
-        self._recorder: Recorder | None = None
-        self._recorded: OpenTransaction | None = None
+        self.recorded: dict[Recorder, OpenTransaction] = {}
+        """There is more than one only if the relay was replaced during the transaction."""
         self.callbacks: dict[Callable[[list[Any]], None], dict[Hashable, None]] = {}
         self._deferred: list[Callable[[], None]] = []
         self._deferred_before: dict[str, int] = {}
@@ -123,10 +137,10 @@ class _TransactionTracker:
         return self._wrapper.connection is self._driver_connection and not self._wrapper.closed_in_transaction
 
     def join(self, recorder: Recorder) -> OpenTransaction:
-        if self._recorded is None or self._recorder is not recorder:
-            self._recorder = recorder
-            self._recorded = recorder.join(borrowed(self._wrapper), self._wrapper.close)
-        return self._recorded
+        if recorder not in self.recorded:
+            self.recorded[recorder] = recorder.join(borrowed(self._wrapper), self._wrapper.close)
+            self.recorded[recorder].not_migrated = functools.partial(_not_migrated, self._wrapper.alias)
+        return self.recorded[recorder]
 
     def defer(self, callback: Callable[[], None]) -> None:
         self._deferred.append(callback)
@@ -149,9 +163,7 @@ class _TransactionTracker:
                 # Close the connection, or Django would keep using it with the reply to COMMIT possibly still unread.
                 self._wrapper.close()
             raise
-        finally:
-            self._forget_locks()
-        if self._recorded is not None and self._wrapper.vendor == "sqlite":
+        if self.recorded and self._wrapper.vendor == "sqlite":
             running_relay(self._wrapper.alias)
         self._report(outer=False)
 
@@ -169,12 +181,7 @@ class _TransactionTracker:
     def _rollback(self) -> None:
         self._wrapper.validate_no_atomic_block()
         self._end()
-        self._forget_locks()
         self._wrapper.rollback()
-
-    def _forget_locks(self) -> None:
-        if self._recorded is not None:
-            self._recorded.held_channels.release()
 
     def _begin_block(self) -> Any:
         # If the previous block had no savepoint, no hook ran when it ended, so check for that now.
@@ -194,11 +201,10 @@ class _TransactionTracker:
 
     def _finish(self) -> None:
         if not self.is_connected:
-            self._recorded = None
-        if self._recorded is None:
-            return
+            self.recorded = {}
         try:
-            self._recorded.finish()
+            for recorded in self.recorded.values():
+                recorded.finish()
         except DBAPIError as error:
             raise django_error(self._wrapper, error) from error.orig
 
@@ -209,8 +215,9 @@ class _TransactionTracker:
             self._wrapper.close()
 
     def _report(self, *, outer: bool) -> None:
-        if self._recorded is not None and self._recorded.events:
-            self._recorded.on_commit(self._recorded.events, outer)
+        for recorded in self.recorded.values():
+            if recorded.events:
+                recorded.on_commit(recorded.events, outer)
         for callback, items in self.callbacks.items():
             callback(list(items))
         for deferred in self._deferred:

@@ -2,9 +2,9 @@
 
 An event passes through these modules on its way from ``record()`` to its stream:
 
-1. ``recorder`` validates the event. ``outbox/sql/writer.py`` inserts its row in the application's transaction, with a
-   sequence number from ``outbox/sql/sequences.py``.
-2. ``transactions`` determines which events were committed. ``sessions`` tells it how a Session's transaction ended.
+1. ``recorder`` validates the event, and returns an ``unnumbered`` copy. ``pending`` keeps the event until the commit.
+2. Just before the commit, ``transactions`` has ``outbox/sql/writer.py`` insert its row, with a sequence number from
+   ``outbox/sql/sequences.py``. ``sessions`` reports when a Session commits, and how its transaction ended.
 3. ``after_commit`` publishes the event immediately, and marks its row as published shortly afterwards. ``waiters`` lets
    the committing thread or task wait until the event has been sent.
 4. ``poller`` claims any remaining rows and publishes them in batches. ``ordering`` decides which rows can be sent, and
@@ -19,7 +19,6 @@ These modules catch application mistakes during the first two steps:
 - ``repeated_ids`` builds the error for a duplicate event ID.
 - ``unflushed_keys`` refuses channel names like ``room:None``.
 - ``loop_locks`` refuses to wait for a lock if that would deadlock an event loop.
-- ``lock_waits`` warns when a channel stays locked while other transactions wait for it.
 - ``routed_sessions`` rejects a commit whose events and application data were written on different connections.
 - ``missing_commit`` warns when a Session records events after its last commit.
 - ``writes`` classifies SQL statements for the last two checks.
@@ -51,6 +50,8 @@ through ``safeguards``. Old rows are deleted by ``cleanup``.
 
 - *The application chooses between recorded and direct events* (see ``direct``). An event like a player's tap changes no
   table, so an outbox row and a commit would only slow it down.
+- *Channels are locked at the commit, in sorted order.* A transaction that holds a channel's lock then waits for no row
+  and for no application code, so adding ``record()`` to a working transaction can't make it deadlock.
 - *No transaction is open while the relay talks to Redis.* The poller claims rows and commits, sends the events, and
   marks the rows in a second transaction. Otherwise, a Redis outage would tie up database connections.
 - *Events are ordered by sequence number, not by row ID,* because a row with a lower ID can be committed later.

@@ -15,7 +15,8 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from zzol_relay.outbox.missing_commit import MissingCommitCheck
 from zzol_relay.outbox.routed_sessions import RoutingCheck
-from zzol_relay.outbox.transactions import OpenTransaction, finish_at_commit
+from zzol_relay.outbox.transactions import OpenTransaction, finish_all, finish_at_commit, rolling_back_on_error
+from zzol_relay.outbox.writes import Written
 
 _TRACKER = "_zzol_relay_tracker"
 """Name of the Session attribute that holds the tracker. A ``Session.info`` key would be visible to the application."""
@@ -40,7 +41,9 @@ class _Tracker:
     """The scope of each savepoint. The key None stands for the top-level transaction."""
     committed: bool = False
     has_late_check: bool = False
-    """Whether the check for rolled-back events is postponed until the application's listeners have run."""
+    """Whether writing and checking the events is postponed until the connection commits."""
+    has_given_connection: bool = False
+    """Whether the application supplied the connection, whose transaction may then outlast the Session's."""
     routing: RoutingCheck | None = None
     """Set only if the Session overrides ``get_bind``."""
     missing_commit: MissingCommitCheck | None = None
@@ -55,8 +58,8 @@ def follow(session: Session, recorded: OpenTransaction) -> None:
     if recorded not in tracker.transactions:
         tracker.transactions.append(recorded)
         recorded.users += 1
-        if _has_other_listeners(session):
-            # The caller may be an application's before_commit listener. If so, ours already ran and found no events.
+        # The caller may be an application's before_commit listener. If so, ours already ran and found no events.
+        if tracker.has_given_connection or session.twophase or _has_other_listeners(session):
             _check_late(tracker)
 
 
@@ -66,9 +69,20 @@ def track_events(session: Session, event_ids: Iterable[uuid.UUID], event_types: 
     _current_scope(session).event_types.update(event_types)
 
 
-def track_earlier_writes(session: Session, connection: Connection) -> None:
+def track_pending_events(session: Session, connection: Connection) -> None:
+    """Tell the checks that watch statements about recorded events, for which none may have been sent yet."""
+    tracker = _tracker_of(session)
+    if tracker.routing and connection in tracker.routing.watched:
+        tracker.routing.watched[connection].written |= Written.EVENTS
+    if tracker.missing_commit and connection in tracker.missing_commit.trackers:
+        tracker.missing_commit.trackers[connection].written |= Written.EVENTS
+
+
+def track_given_connection(session: Session, connection: Connection) -> None:
     """Note that the application supplied this connection to the Session, and may already have written on it."""
-    routing = _tracker_of(session).routing
+    tracker = _tracker_of(session)
+    tracker.has_given_connection = True
+    routing = tracker.routing
     if routing and connection in routing.watched:
         routing.watched[connection].was_used_before = True
 
@@ -106,7 +120,7 @@ def _has_other_listeners(session: Session) -> bool:
 
 
 def _check_late(tracker: _Tracker) -> None:
-    """Postpone the check until the connection commits, after the Session's before_commit listeners and last flush."""
+    """Postpone the work until the connection commits, after the Session's before_commit listeners and last flush."""
     tracker.has_late_check = True
     for recorded in tracker.transactions:
         finish_at_commit(recorded.connection)
@@ -149,19 +163,30 @@ def _before_commit(session: Session) -> None:
     if tracker.missing_commit and not session.in_nested_transaction():
         # Even if the commit fails, the application didn't forget to call it.
         tracker.missing_commit.is_suppressed = True
-    if _has_other_listeners(session):
+    if tracker.has_late_check or _has_other_listeners(session):
         # Don't flush: other listeners may run after ours and expect to find the changes in session.new and
         # session.dirty.
         _check_late(tracker)
-    elif session.in_nested_transaction():
+    elif session.in_nested_transaction() or session.dispatch.after_flush or session.dispatch.after_flush_postexec:
         # This listener may not run again: committing with an open savepoint looks the same as releasing the savepoint.
+        # And a flush listener may cause another flush, which must not run while channels are locked.
         for recorded in tracker.transactions:
             finish_at_commit(recorded.connection)
     else:
-        # Flush first, so that no statement runs between the check and the commit.
+        # Flush first, so that no statement runs between locking the channels and the commit.
         session.flush()
         for recorded in tracker.transactions:
-            recorded.drop_rolled_back()
+            _finish(recorded)
+
+
+def _finish(recorded: OpenTransaction) -> None:
+    try:
+        with rolling_back_on_error(recorded.connection):
+            finish_all(recorded.connection)
+    except BaseException as error:
+        # SQLAlchemy doesn't know about this rollback, so a second commit() would appear to succeed.
+        recorded.pending.fail(error)
+        raise
 
 
 @event.listens_for(Session, "after_commit")

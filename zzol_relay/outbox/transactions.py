@@ -1,6 +1,4 @@
-"""Write a transaction's staged events just before it commits, and determine which events were committed.
-
-A *staged* event comes from ``record_at_commit``, and gets no outbox row until the commit.
+"""Write a transaction's pending events just before it commits, and determine which events were committed.
 
 Events are tracked per connection rather than per Session, because several Sessions and a ``relay.begin`` block can
 share one transaction, and all of its events must be kept in a single order.
@@ -9,33 +7,34 @@ share one transaction, and all of its events must be kept in a single order.
 from __future__ import annotations
 
 import dataclasses
-import functools
 import uuid
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from datetime import datetime, timedelta
+from contextlib import contextmanager, nullcontext, suppress
 
 from sqlalchemy import Connection, event
-from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
+from zzol_relay.base.database.connections.before_command import command_hook
+from zzol_relay.base.database.connections.errors import is_missing_table
 from zzol_relay.base.database.connections.interrupted import discarding_if_interrupted
-from zzol_relay.base.database.connections.last_command import last_command
-from zzol_relay.base.errors import RelayError
+from zzol_relay.base.errors import RecordingError, RelayError, SchemaError
+from zzol_relay.base.events.event import Event
 from zzol_relay.base.interruptions import is_interruption
-from zzol_relay.outbox.lock_waits import HeldChannels
 from zzol_relay.outbox.loop_locks import LoopLocks
 from zzol_relay.outbox.ordering import OutgoingEvent
-from zzol_relay.outbox.repeated_ids import repeated_id
+from zzol_relay.outbox.pending import PendingEvents
 from zzol_relay.outbox.scheduled.sql.store import ScheduledStore
-from zzol_relay.outbox.sql.waiting_events import StagingStore
+from zzol_relay.outbox.sql.staging import StagingStore
 from zzol_relay.outbox.sql.writer import OutboxWriter
+from zzol_relay.outbox.unnumbered import assign_sequence, unnumbered
 
 _RECORDED = "zzol_relay_recorded"
 _LISTENS = "zzol_relay_listens"
-"""Names of two attributes set on a ``Connection``. Keys in its ``info`` would outlive it in the connection pool."""
+_READ_ONLY = "zzol_relay_read_only"
+"""Names of attributes set on a ``Connection``. Keys in its ``info`` would outlive it in the connection pool."""
 
 
-@dataclasses.dataclass(slots=True, eq=False)
+@dataclasses.dataclass(slots=True, eq=False, weakref_slot=True)
 class OpenTransaction:
     """The events that one relay has recorded in a connection's current transaction.
 
@@ -53,9 +52,7 @@ class OpenTransaction:
     writer: OutboxWriter
     scheduled: ScheduledStore
     staging: StagingStore
-    """Stores the staged events, which get their outbox rows right before the commit."""
     loop_locks: LoopLocks
-    held_channels: HeldChannels
     will_publish: Callable[[], bool]
     """Returns whether this process will publish new events itself. If not, the poller may claim them immediately."""
     on_commit: Callable[[list[OutgoingEvent], bool], None]
@@ -65,20 +62,25 @@ class OpenTransaction:
     """
     discard: Callable[[], object]
     """Closes the connection so that it can't be reused."""
+    not_migrated: Callable[[], SchemaError]
+    """Returns the error for missing tables."""
+    pending: PendingEvents = dataclasses.field(init=False)
+    """The events that get their outbox rows right before the commit."""
     events: list[OutgoingEvent] = dataclasses.field(default_factory=list)
     """The events written to the outbox. This may include rolled-back events until ``drop_rolled_back`` runs."""
     users: int = 0
     """The number of Sessions and ``relay.begin`` blocks using this transaction that haven't called ``leave`` yet."""
-    is_running_statements: bool = False
-    """Whether the connection is currently running the relay's statements rather than the application's."""
-    _staged: dict[uuid.UUID, tuple[int, OutgoingEvent]] = dataclasses.field(default_factory=dict)
-    """The staged events by event ID, each with the ID of its row in ``staging``."""
+    _unnumbered: dict[uuid.UUID, Event] = dataclasses.field(default_factory=dict)
+    """The objects that ``record()`` has returned, which get their sequence numbers at the commit."""
     _shared_inserts: list[Sequence[OutgoingEvent]] = dataclasses.field(default_factory=list)
     """The events of each multi-row INSERT. Only the first of each has its row ID until ``drop_rolled_back`` runs."""
     _events_valid_at: object | None = None
     """While this is the connection's last command, all of ``events`` still have their rows."""
-    _staged_valid_at: object | None = None
-    """While this is the connection's last command, all of ``_staged`` still have their rows."""
+    _checked: int = 0
+    """How many of ``events`` were checked before a raw commit. The next raw commit needn't check them again."""
+
+    def __post_init__(self) -> None:
+        self.pending = PendingEvents(self, self.staging, rank=self.table_name)
 
     @contextmanager
     def statements(self) -> Iterator[None]:
@@ -86,99 +88,148 @@ class OpenTransaction:
 
         All of the relay's statements must run in such a block, and none of the application's.
         """
-        was_running = self.is_running_statements
         try:
-            with discarding_if_interrupted(self.discard):
-                self.is_running_statements = True
+            with discarding_if_interrupted(self.discard), self.pending.statements():
                 yield
-        finally:
-            self.is_running_statements = was_running
+        except DBAPIError as error:
+            if is_missing_table(error):
+                raise self.not_migrated() from error
+            raise
 
-    def insert(self, events: list[OutgoingEvent]) -> None:
-        """Write these events to the outbox. Their channels stay locked until the commit."""
-        leased = self.will_publish()
-        # Two transactions that lock channels in different orders could deadlock, so lock them in sorted order. The sort
-        # keeps the order of events within a channel.
-        in_order = sorted(events, key=lambda row: row.event.channel)
-        with self.held_channels.acquiring(in_order) as channels:
-            self.loop_locks.before_lock(channels)
-            self._shared_inserts += self.writer.insert(self.connection, in_order, leased=leased)
+    def record(self, rows: list[OutgoingEvent], chosen_ids: Sequence[uuid.UUID], *, now: bool) -> list[Event]:
+        """Add events to the transaction, and return them for the caller. If one is refused, none is added.
 
-    def add(self, events: list[OutgoingEvent], write: Callable[[], None]) -> None:
-        """Call ``write`` to insert the events, then track them as part of this transaction."""
-        undisturbed = not self.events or self._events_are_valid()
-        write()
-        self.events += events
-        # Another task that shares the connection may have sent a ROLLBACK between the INSERTs of two events.
-        may_be_interleaved = self.connection.dialect.is_async and len(self.events) > 1
-        self._events_valid_at = last_command(self.connection) if undisturbed and not may_be_interleaved else None
+        ``chosen_ids`` are the event IDs that the caller has supplied. With ``now``, the channels are locked right away.
+        """
+        if not self.connection.in_transaction():
+            # A connection borrowed from Django has run nothing yet, which would look like an ended transaction.
+            self.connection.begin()
+        # A read-only transaction never commits, so its events must reach the server now to be refused.
+        hook = None if _READ_ONLY in vars(self.connection) else command_hook(self.connection)
+        self.pending.listen(hook)
+        self.loop_locks.is_committing = False
+        if chosen_ids:
+            with self.statements():
+                self.pending.refuse_repeats(self.connection, chosen_ids)
+        if now:
+            self._write_now(rows, is_refusable=bool(chosen_ids) or rows[0].event.sequence is not None)
+            for event_id in chosen_ids:
+                # An earlier event with this ID was rolled back, and must not get this event's number.
+                self._unnumbered.pop(event_id, None)
+            return [row.event for row in rows]
+        returned = [unnumbered(row.event) if row.event.ordered else row.event for row in rows]
+        if not self._can_wait(rows, chosen_ids):
+            self._write_now(rows, is_refusable=bool(chosen_ids))
+        elif hook is not None and not hook.has_unread_reply():
+            self.pending.hold(rows)
+        else:
+            with self.statements(), savepoint(self.connection) if len(rows) > 1 else nullcontext():
+                self.pending.stage(self.connection, rows)
+        for row, copy in zip(rows, returned, strict=True):
+            if row.event.ordered:
+                self._unnumbered[row.event_id] = copy
+        return returned
 
-    def schedule(self, row: OutgoingEvent, at: datetime | timedelta) -> None:
-        """Write a scheduled event. This doesn't lock its channel."""
-        undisturbed = self._events_are_valid()
-        self.scheduled.add(self.connection, row, at)
-        may_be_interleaved = self.connection.dialect.is_async
-        self._events_valid_at = last_command(self.connection) if undisturbed and not may_be_interleaved else None
+    def _can_wait(self, rows: list[OutgoingEvent], chosen_ids: Sequence[uuid.UUID]) -> bool:
+        if not any(row.event.ordered for row in rows):
+            # Channels without a key have no lock to postpone.
+            return False
+        if not chosen_ids:
+            return True
+        with self.statements():
+            return self.staging.can_stage(self.connection, chosen_ids)
 
-    def add_at_commit(self, row: OutgoingEvent) -> None:
-        """Stage an event for ``finish`` to write to the outbox."""
-        is_first = not self._staged
-        # As in ``add``, another task may send a ROLLBACK between two of our statements.
-        may_be_interleaved = self.connection.dialect.is_async and not is_first
-        undisturbed = is_first or self._is_last_command(self._staged_valid_at)
-        row_id = self.staging.add(self.connection, row)
-        self._staged_valid_at = last_command(self.connection) if undisturbed and not may_be_interleaved else None
-        # An earlier staged event with this ID must have been rolled back. Remove it so that the new event goes last.
-        self._staged.pop(row.event_id, None)
-        self._staged[row.event_id] = (row_id, row)
+    def _write_now(self, rows: list[OutgoingEvent], *, is_refusable: bool) -> None:
+        """Write the events to the outbox, after the pending events of their channels."""
+        connection = self.connection
+        channels = {row.event.channel for row in rows if row.event.ordered}
+        if channels and self.pending.has_work:
+            with self._losing_no_event():
+                self._write(connection, self.pending.take_channels(connection, channels))
+        # Use a savepoint if the write could fail partway: the database may reject one of several events, or an event ID
+        # or sequence number supplied by the caller.
+        with self.statements(), savepoint(connection) if is_refusable or len(rows) > 1 else nullcontext():
+            self._write(connection, rows)
 
-    def reject_staged_ids(self, events: list[OutgoingEvent]) -> None:
-        """Raise ``InvalidEventError`` if an event's ID is already staged, rather than failing later at commit time."""
-        row_ids = [self._staged[row.event_id][0] for row in events if row.event_id in self._staged]
-        if row_ids and (staged_ids := self.staging.present(self.connection, row_ids)):
-            raise repeated_id(
-                staged_ids.pop(), "is already waiting for this transaction's commit; an event is recorded once"
+    @contextmanager
+    def _losing_no_event(self) -> Iterator[None]:
+        """Run statements that move pending events to the outbox. If they fail, the transaction can't commit."""
+        try:
+            with self.statements():
+                yield
+        except BaseException as error:
+            self.pending.fail(error)
+            raise
+
+    def _write(self, connection: Connection, rows: list[OutgoingEvent]) -> None:
+        if not rows:
+            return
+        if not self.events:
+            self._events_valid_at = self.pending.last_command
+        self.loop_locks.before_lock({row.event.channel for row in rows if row.event.ordered})
+        self._shared_inserts += self.writer.insert(connection, rows, leased=self.will_publish())
+        self.events += rows
+
+    def refuse_position(self, channel: str) -> None:
+        """Raise ``RecordingError`` if the channel has an event that its position doesn't include yet."""
+        with self.statements():
+            is_waiting = self.pending.has_channel(self.connection, channel)
+        if is_waiting:
+            raise RecordingError(
+                f"this transaction has recorded an event in {channel!r} that gets its sequence number at the commit, so"
+                " the position would not match the state that you read. Call position() first, or use record_now()"
             )
 
+    @property
+    def is_finished(self) -> bool:
+        """Whether ``events`` is known to hold exactly the events that are in the outbox, with their row IDs."""
+        is_undisturbed = self._events_valid_at is not None and self._events_valid_at is self.pending.last_command
+        return not self.events or (is_undisturbed and not self._shared_inserts)
+
     def finish(self) -> None:
-        """Write the staged events and forget any rolled-back events.
+        """Write the pending events and forget any rolled-back events.
 
         Call this right before the commit, and roll back if it raises an exception.
         """
-        if self._staged and self.connection.in_transaction():
-            with self.statements():
-                self._write_staged()
+        if self.connection.invalidated:
+            # The transaction is lost, and the commit will say so.
+            return
+        if self.pending.has_work and self.connection.in_transaction():
+            with self._losing_no_event():
+                self._write(self.connection, self.pending.take_all(self.connection))
         self.drop_rolled_back()
 
-    def _write_staged(self) -> None:
-        at_commit = self._staged
-        self._staged = {}
-        row_ids = {event_id: row_id for event_id, (row_id, _) in at_commit.items()}
-        if not self._is_last_command(self._staged_valid_at):
-            # Do a non-locking read first. Deleting a rolled-back row would take a gap lock and block other inserts.
-            present = self.staging.present(self.connection, list(row_ids.values()))
-            row_ids = {event_id: row_id for event_id, row_id in row_ids.items() if event_id in present}
-        taken = self.staging.take(self.connection, row_ids)
-        rows = [row for _, row in at_commit.values() if row.event_id in taken]
-        self.add(rows, functools.partial(self.insert, rows))
+    def finish_before_command(self, connection: Connection, *, may_go_on: bool) -> None:
+        """Like ``finish``, for a commit that only the driver's hook has seen. Use only ``connection`` for SQL."""
+        with self._losing_no_event():
+            self._write(connection, self.pending.take_all(connection, may_go_on=may_go_on))
+        self._check(connection, start=self._checked)
+        self._checked = len(self.events)
 
     def drop_rolled_back(self) -> None:
-        """Forget the events whose rows were rolled back, and fill in the row IDs of the rest."""
+        """Forget the events whose rows were rolled back, and fill in the row IDs and sequence numbers of the rest."""
         if not self.connection.in_transaction():
             self.events = []
-        elif self.events and (self._shared_inserts or not self._events_are_valid()):
-            with self.statements():
-                row_ids = self.writer.row_ids(self.connection, [row.event_id for row in self.events])
-                self.events = self._still_written(row_ids)
-            self._events_valid_at = last_command(self.connection)
-        self._shared_inserts = []
-        self.loop_locks.is_committing = not self._staged
+        self._check(self.connection, start=0)
+        self._events_valid_at = self.pending.last_command
+        self._checked = 0
 
-    def _still_written(self, row_ids: dict[uuid.UUID, int]) -> list[OutgoingEvent]:
+    def _check(self, connection: Connection, start: int) -> None:
+        if not self.is_finished:
+            with self._losing_no_event():
+                self.events[start:] = self._still_written(connection, self.events[start:])
+        self._shared_inserts = []
+        for row in self.events[start:]:
+            if row.event_id in self._unnumbered:
+                assign_sequence(self._unnumbered[row.event_id], row.event)
+        self.loop_locks.is_committing = not self.pending.has_work
+
+    def _still_written(self, connection: Connection, events: list[OutgoingEvent]) -> list[OutgoingEvent]:
         """Return the events whose rows haven't been rolled back.
 
         The row ID must match too, because any transaction may have reused the event ID after a rollback.
         """
+        row_ids = self.writer.row_ids(connection, [row.event_id for row in events])
         for first, *others in self._shared_inserts:
             # An INSERT is atomic, so if its first row survived, all of its rows did.
             if row_ids.get(first.event_id) == first.id:
@@ -186,14 +237,8 @@ class OpenTransaction:
                     row.id = row_ids.get(row.event_id, 0)
         # SQLite reuses the IDs of rolled-back rows, so a rolled-back event can match on both row ID and event ID.
         # Keep only the last event recorded with each event ID.
-        last = {row.event_id: row for row in self.events}
-        return [row for row in self.events if last[row.event_id] is row and row_ids.get(row.event_id) == row.id]
-
-    def _events_are_valid(self) -> bool:
-        return self._is_last_command(self._events_valid_at)
-
-    def _is_last_command(self, command: object | None) -> bool:
-        return command is not None and last_command(self.connection) is command
+        last = {row.event_id: row for row in events}
+        return [row for row in events if last[row.event_id] is row and row_ids.get(row.event_id) == row.id]
 
     def leave(self, *, committed: bool, own: Collection[uuid.UUID] = ()) -> None:
         """Handle the end of a Session or ``relay.begin`` block. ``own`` holds the Session's recorded event IDs."""
@@ -202,6 +247,7 @@ class OpenTransaction:
             self._leave_outer_transaction(committed, own)
             return
         vars(self.connection).pop(_RECORDED, None)
+        self.pending.disown()
         events = self.events
         self.events = []
         if committed and events:
@@ -209,8 +255,8 @@ class OpenTransaction:
 
     def _leave_outer_transaction(self, committed: bool, own: Collection[uuid.UUID]) -> None:
         is_last_user = not self.users
-        if committed and is_last_user and self._staged:
-            # Write the staged events now, since the outer transaction may belong to a test and never commit.
+        if committed and is_last_user and self.pending.has_work:
+            # Write the pending events now, since the outer transaction may belong to a test and never commit.
             with self.statements(), savepoint(self.connection):
                 self.finish()
         self.loop_locks.is_committing = False
@@ -218,6 +264,7 @@ class OpenTransaction:
         if is_last_user:
             # We won't be told whether the outer transaction commits, so leave the events to the poller.
             self.events = []
+            self._checked = 0
         if committed and events:
             self.on_commit(events, True)
 
@@ -236,7 +283,20 @@ def is_recording(connection: Connection) -> bool:
     """Return whether the statement running on this connection was issued by a relay."""
     if _RECORDED not in connection.__dict__:
         return False
-    return any(recorded.is_running_statements for recorded in recorded_on(connection).values())
+    return any(recorded.pending.is_sending for recorded in recorded_on(connection).values())
+
+
+def refuse_position(connection: Connection, table_name: str, channel: str) -> None:
+    """Call ``refuse_position`` for the relay with this outbox, if it has recorded in the connection's transaction."""
+    if _RECORDED in vars(connection):
+        for recorded in recorded_on(connection).values():
+            if recorded.table_name == table_name:
+                recorded.refuse_position(channel)
+
+
+def note_read_only(connection: Connection) -> None:
+    """Note that the connection's transaction is read-only, so that recording in it fails at the call."""
+    vars(connection)[_READ_ONLY] = True
 
 
 def finish_all(connection: Connection) -> None:
@@ -252,6 +312,7 @@ def finish_at_commit(connection: Connection) -> None:
         event.listen(connection, "commit", _before_commit)
         # A two-phase transaction accepts no more statements once it is prepared.
         event.listen(connection, "prepare_twophase", _before_first_phase)
+        event.listen(connection, "rollback_twophase", _before_two_phase_rollback)
         vars(connection)[_LISTENS] = True
 
 
@@ -262,6 +323,12 @@ def _before_commit(connection: Connection) -> None:
 
 def _before_first_phase(connection: Connection, xid: object) -> None:
     finish_all(connection)
+
+
+def _before_two_phase_rollback(connection: Connection, xid: object, is_prepared: bool) -> None:
+    # The rollback starts with XA END, which the driver's hook would take for the start of a commit.
+    for recorded in recorded_on(connection).values():
+        recorded.pending.roll_back()
 
 
 @contextmanager

@@ -54,7 +54,7 @@ def record_command(
     refuse_unflushed_rooms(session, command)
     deliver = None
     if local is None:
-        relay.record_at_commit(session, outgoing)
+        relay.record(session, outgoing)
     else:
         deliver = local(relay, outgoing, session)
     call_at_end(session, functools.partial(_at_end, name, deliver))

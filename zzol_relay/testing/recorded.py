@@ -112,7 +112,7 @@ class RecordedEvents(list[Event]):
         for event in events:
             self._committed.add(event.event_id)
             self._awaiting_commit.pop(event.event_id, None)
-        # Events from record_at_commit() only receive their sequence numbers on commit.
+        # Events normally receive their sequence numbers on commit.
         sequences = {event.event_id: event.sequence for event in events}
         for index in reversed(range(len(self))):
             if not sequences:

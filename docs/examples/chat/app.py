@@ -28,7 +28,7 @@ messages = sa.Table(
 
 def save(channel, data):
     with Session(engine) as session, session.begin():
-        relay.record(session, channel, "said", data)
+        relay.record_now(session, channel, "said", data)
         session.execute(messages.insert().values(channel=channel, data=data))
 
 

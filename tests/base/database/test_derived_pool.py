@@ -63,7 +63,7 @@ def test_the_application_may_use_any_session_settings(engine, database_server, m
         relay = make_relay(theirs, worker=False)
         with Session(theirs) as session, session.begin():
             relay.record(session, room_event([mode, AWKWARD]))
-            given = relay.record(session, room_event(None, f"given {number}"))
+            given = relay.record_now(session, room_event(None, f"given {number}"))
             assert given.sequence == 1
             # The session is the application's, and stays as it was.
             assert session.execute(text("SELECT @@time_zone")).scalar() == zones[number % 2]

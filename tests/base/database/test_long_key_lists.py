@@ -91,9 +91,11 @@ def database(relay):
 @pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
 def test_a_large_commit_waits_for_no_event_of_another_channel(level, engine, producer):
     with Session(engine) as other, Session(engine.execution_options(isolation_level=level)) as session:
-        producer.record_at_commit(other, "room:other", "t")
+        producer.record(other, "room:other", "t")
+        other.connection().exec_driver_sql("DO 1")
         for _ in range(1000):
-            producer.record_at_commit(session, "room:large", "t")
+            producer.record(session, "room:large", "t")
+        session.connection().exec_driver_sql("DO 1")
         session.execute(text(SHORT_LOCK_WAIT))
         session.commit()
     assert column(engine, "SELECT COUNT(*) FROM zzol_outbox_event") == [1000]

@@ -60,7 +60,8 @@ async def test_events_and_timers_are_stored_unchanged(engine, theirs, make_relay
     def work(session):
         relay.record(session, EVENTS[0])
         relay.record_all(session, EVENTS[1:3])
-        relay.record_at_commit(session, EVENTS[3])
+        session.execute(text("DO 1"))
+        relay.record_now(session, EVENTS[3])
         for timer in EVENTS[4:]:
             relay.record(session, timer, at=timedelta(hours=1))
         assert relay.cancel(session, IDS[5])
@@ -123,10 +124,10 @@ async def test_only_the_relays_statements_change_and_only_while_the_mode_is_set(
     event.listen(theirs.sync_engine, "after_cursor_execute", lambda *arguments: sent.append(arguments[2]))
 
     def work(session):
-        relay.record(session, EVENTS[0])
+        relay.record_now(session, EVENTS[0])
         assert "UNHEX" not in str(sent)
         session.execute(text("SET sql_mode = 'NO_BACKSLASH_ESCAPES'"))
-        relay.record(session, EVENTS[1])
+        relay.record_now(session, EVENTS[1])
         with pytest.raises(DBAPIError) as raised:
             relay.record(session, EVENTS[2], at=timedelta(hours=1))
         assert b"turn".hex() not in str(raised.value)

@@ -50,15 +50,15 @@ def test_python_gets_the_right_sequences(copy_changes, engine, make_relay, redis
         relay.record(connection, "room:old", "t")
     copy_changes(TABLES.channel, TABLES.outbox, TABLES.scheduled)
     with Session(engine) as session, session.begin():
-        assert [relay.record(session, channel, "t").sequence for channel in ("room:A", "room:A")] == [1, 2]
-        assert relay.record(session, "room:old", "t").sequence == 2
+        assert [relay.record_now(session, channel, "t").sequence for channel in ("room:A", "room:A")] == [1, 2]
+        assert relay.record_now(session, "room:old", "t").sequence == 2
         relay.record(session, Event("room:B", "t", sequence=5))
         relay.record(session, Event("room:B", "t", sequence=9))
         for used in (7, 9):
             with pytest.raises(SequenceError) as caught:
                 relay.record(session, Event("room:B", "t", sequence=used))
             assert caught.value.last == 9
-        relay.record_at_commit(session, "room:B", "t")
+        relay.record(session, "room:B", "t")
     expected = [(1, 0), (1, 0), (2, 1), (2, 1), (5, 0), (9, 5), (10, 9)]
     assert outbox_rows(engine, "sequence, prev_sequence") == expected
     assert sorted(entry.sequence for entry in entries(redis_client)) == [1, 1, 2, 2, 5, 9, 10]
@@ -106,7 +106,7 @@ async def test_a_relay_works_with_triggers_on_all_its_tables(copy_changes, engin
     async with relay:
         with relay.begin(engine) as connection:
             relay.record(connection, "room:A", "t", "now")
-            relay.record_at_commit(connection, "room:A", "t", "at the commit")
+            relay.record(connection, "room:A", "t", "at the commit")
             relay.record(connection, "room:A", "t", "later", at=timedelta(0))
             cancelled = relay.record(connection, "room:A", "t", "never", at=timedelta(0))
             assert relay.cancel(connection, cancelled.event_id)

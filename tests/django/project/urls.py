@@ -5,13 +5,13 @@ from django.http import JsonResponse
 from django.urls import path
 
 from tests.django.project.shop.models import Order
-from zzol_relay.django import record
+from zzol_relay.django import record_now
 
 
 def order(request, name):
     """Needs ATOMIC_REQUESTS."""
     Order.objects.create(name=name)
-    event = record(f"room:{name}", "ordered", {"pid": os.getpid()})
+    event = record_now(f"room:{name}", "ordered", {"pid": os.getpid()})
     if name == "fails":
         raise ValueError("the view fails")
     return JsonResponse({"sequence": event.sequence, "pid": os.getpid()})

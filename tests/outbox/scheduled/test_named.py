@@ -170,12 +170,15 @@ def test_competing_moves_neither_deadlock_nor_fire_a_timer_twice(relay, engine):
         for _ in range(60):
             channel = choose.choice(["room:A", "room:B"])
             with Session(engine) as session, session.begin():
-                for step in choose.choices(["replace", "cancel"], k=2):
+                for step in choose.sample(["record", "read", *choose.choices(["replace", "cancel"], k=2)], k=4):
                     if step == "replace":
                         relay.record(session, channel, "t", at=NOW, name="turn")
-                    else:
+                    elif step == "cancel":
                         relay.cancel(session, channel=channel, name="turn")
-                relay.record(session, channel, "moved")
+                    elif step == "record":
+                        relay.record(session, channel, "moved")
+                    else:
+                        session.execute(text("DO 1"))
 
     with ThreadPoolExecutor(3) as pool:
         games = [pool.submit(play, seed) for seed in range(3)]

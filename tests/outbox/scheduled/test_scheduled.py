@@ -125,7 +125,7 @@ def test_open_transactions_delay_only_their_own_channels(relay_tables, make_rela
     ids = [schedule(relay, engine, n, channel=f"room:open-{key}") for n, key in enumerate("aaaabbc")]
     execute(engine, "INSERT INTO zzol_outbox_channel VALUES ('room:open-a', 0)")
     with Session(engine) as session, ThreadPoolExecutor(1) as pool:
-        relay.record(session, "room:open-a", "t")
+        relay.record_now(session, "room:open-a", "t")
         assert relay.cancel(session, ids[4])
         relay.run_once()
         assert values(redis_client) == [6]

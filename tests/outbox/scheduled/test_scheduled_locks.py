@@ -92,7 +92,7 @@ def test_a_batch_keeps_sequences_and_fields_beside_locked_channels(relay, engine
     execute(engine, "INSERT INTO zzol_outbox_channel VALUES (:channel, :big)", channel=channels[0], big=big)
     schedule(relay, engine, *channels * 2)
     with Session(engine) as session:
-        relay.record(session, channels[4], "t")
+        relay.record_now(session, channels[4], "t")
         relay._process.scheduled.run_once()
         assert relay._process.scheduled._store.record_when_free(channels[4], 0.01) is None
     relay._process.scheduled.run_once()
@@ -114,8 +114,9 @@ def test_a_busy_channel_does_not_wait_for_those_of_an_open_transaction(relay, en
     monkeypatch.setattr("zzol_relay.outbox.scheduled.job._LATE_WARNING_SECONDS", 0.0)
 
     with Session(engine) as holder, Session(engine) as writer:
-        relay.record_all(holder, [Event(channel, "t") for channel in stuck])
-        relay.record(writer, "room:writers", "t", "first")
+        for channel in stuck:
+            relay.record_now(holder, channel, "t")
+        relay.record_now(writer, "room:writers", "t", "first")
         relay._process.scheduled.run_once()
 
         def take_turn(channel: str, lock_timeout: float) -> Any:
@@ -137,7 +138,7 @@ def test_a_scheduled_event_queues_for_a_channel_that_is_never_free(relay, engine
     schedule(relay, engine, "room:A")
     waiting = "SELECT id FROM information_schema.processlist WHERE db = DATABASE() AND info LIKE '%last_sequence FROM%'"
     with Session(engine) as session, ThreadPoolExecutor(1) as pool:
-        relay.record(session, "room:A", "t")
+        relay.record_now(session, "room:A", "t")
         queued = pool.submit(relay._process.scheduled._store.record_when_free, "room:A", 60)
         wait_until(lambda: column(engine, waiting + " AND id <> CONNECTION_ID()"))
         session.commit()
@@ -152,7 +153,7 @@ def test_a_counter_that_an_open_transaction_is_creating_delays_only_its_channel(
     schedule(relay, engine, "room:A", "room:B", "room:C")
     create_counters(engine, "room:C")
     with Session(engine) as session:
-        relay.record(session, "room:A", "t")
+        relay.record_now(session, "room:A", "t")
         assert relay._process.scheduled._store.record(()) == (2, {"room:A"})
         for job in relay._process.scheduled.worker_jobs():
             job.run()

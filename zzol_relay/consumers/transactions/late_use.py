@@ -22,6 +22,7 @@ from zzol_relay.base.database.connections.pools import protect_pool
 from zzol_relay.base.database.sqlalchemy_private import call_at_checkin
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.log import get_logger
+from zzol_relay.outbox.transactions import note_read_only
 
 _log = get_logger("zzol_relay.consumer")
 
@@ -70,6 +71,7 @@ def make_read_only(connection: Connection) -> None:
     if dialect not in ("mysql", "mariadb", "sqlite") or in_autocommit(connection):
         return
     protect_pool(connection.engine)
+    note_read_only(connection)
     if dialect == "sqlite":
         call_at_checkin(connection, functools.partial(_execute, "PRAGMA query_only = OFF"))
         connection.exec_driver_sql("PRAGMA query_only = ON")

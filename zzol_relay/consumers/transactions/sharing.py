@@ -9,9 +9,9 @@ rollback, we share a transaction only while handlers leave nothing behind except
   the last handler in the transaction.
 - If a failed handler leaves changes that would affect the commit, the whole transaction is rolled back.
 
-A handler that records an event is also the last in its transaction, so that a later handler can't block on a row lock
-while that event's channel is locked. This works even if the handler used another session on the same connection,
-because recording sets an attribute on the connection.
+A handler that records an event is also the last in its transaction. Otherwise, the next savepoint would stage the
+event, and after ``record_now()``, a later handler could block on a row lock while the channel is locked. This works
+even if the handler used another session on the same connection, because recording sets an attribute on the connection.
 """
 
 from __future__ import annotations

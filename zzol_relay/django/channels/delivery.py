@@ -15,7 +15,7 @@ from zzol_relay.django.channels.direct_sends import Arrivals, DirectSender
 from zzol_relay.django.channels.mailboxes import Discard, Mailboxes, Send
 from zzol_relay.django.channels.order import direct_channel, direct_event, recorded_event
 from zzol_relay.django.config import LAYER_BACKEND, SETTING, LayerConfig
-from zzol_relay.django.events import record_at_commit
+from zzol_relay.django.events import record
 from zzol_relay.django.relays import running_relay
 
 _subscriber = ThreadPool("channel-layer")
@@ -42,8 +42,8 @@ class Delivery:
         self._mailboxes.sweep()
 
     def record(self, command: Send | Discard) -> None:
-        """Record the command at commit time. Must be called on the thread that opened the ``atomic()`` block."""
-        record_at_commit(recorded_event(self._config, command))
+        """Record the command. Must be called on the thread that opened the ``atomic()`` block."""
+        record(recorded_event(self._config, command))
 
     async def publish(self, send: Send) -> None:
         arrivals = self._arrivals

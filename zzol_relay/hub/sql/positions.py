@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 
 from sqlalchemy import Connection, Executable, bindparam, select
 from sqlalchemy.exc import DBAPIError, UnboundExecutionError
@@ -20,8 +21,16 @@ from zzol_relay.base.matched_texts import NOT_DURABLE
 from zzol_relay.hub.position import Position
 
 
-def read_position(database: Database, target: Session | scoped_session[Session] | Connection, channel: str) -> Position:
-    """Implement ``Relay.position``, the Python equivalent of the ``zzol_position`` stored procedure."""
+def read_position(
+    database: Database,
+    target: Session | scoped_session[Session] | Connection,
+    channel: str,
+    refuse_pending: Callable[[Connection, str], None],
+) -> Position:
+    """Implement ``Relay.position``, the Python equivalent of the ``zzol_position`` stored procedure.
+
+    ``refuse_pending`` raises an exception if the transaction has an event in the channel that waits for the commit.
+    """
     validate_channel(channel)
     stream, _, key = channel.partition(":")
     if not key:
@@ -32,6 +41,7 @@ def read_position(database: Database, target: Session | scoped_session[Session] 
             "this connection is in AUTOCOMMIT mode, so the position would not match the state that you read. Use a"
             " connection without AUTOCOMMIT"
         )
+    refuse_pending(connection, channel)
     if connection.dialect.name == "sqlite":
         # The SQLite driver doesn't begin a transaction for reads, so force one with a savepoint.
         connection.exec_driver_sql("SAVEPOINT zzol_position")

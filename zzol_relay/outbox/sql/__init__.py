@@ -1,7 +1,7 @@
 """The outbox's SQL, listed in the order of an event's lifecycle.
 
-1. ``writer`` inserts the outbox row in the application's transaction, with a sequence number from ``sequences``. For
-   ``record_at_commit()``, ``waiting_events`` stages the event until just before the commit.
+1. ``writer`` inserts the outbox row in the application's transaction, with a sequence number from ``sequences``. If
+   other statements come between ``record()`` and the commit, ``staging`` keeps the event until then.
 2. ``procedures.sql`` defines the stored procedures that record events from other languages. ``procedures`` installs
    them, ``procedure_script`` generates an installation script, and ``procedure_grants`` deals with the grants that are
    lost when a dump is restored.

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 import uuid
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC
 from typing import Any
 
-from sqlalchemy import Connection, Row, bindparam
+from sqlalchemy import Connection, Row, Table, bindparam
 from sqlalchemy.exc import IntegrityError, StatementError
 
 from zzol_relay.base.batches import batched, batched_by_size
@@ -23,6 +23,8 @@ from zzol_relay.outbox.repeated_ids import IN_OUTBOX, repeated_id
 from zzol_relay.outbox.sql.prepared import PreparedSql
 from zzol_relay.outbox.sql.sequences import Sequences
 
+_MIN_BATCH = 3
+"""Fewer events are written one by one, which takes no more statements than a batch, and less CPU time."""
 _MAX_IDS = 500
 """Maximum number of event IDs in one ``IN (...)``. A very long list would make the server scan the whole table."""
 _MAX_STATEMENT_BYTES = 512 * 1024
@@ -61,7 +63,7 @@ class OutboxWriter:
     def insert(
         self, connection: Connection, rows: Sequence[OutgoingEvent], *, leased: bool
     ) -> list[Sequence[OutgoingEvent]]:
-        """Assign sequence numbers and insert the events as PENDING rows, locking channels in the order of ``rows``.
+        """Assign sequence numbers and insert the events as PENDING rows. Their channels stay locked until the commit.
 
         The events must already have IDs and timestamps. If ``leased`` is True, this process owns the rows and publishes
         them after the commit. Otherwise, the poller may claim them immediately.
@@ -72,13 +74,18 @@ class OutboxWriter:
         Raises ``InvalidEventError`` or ``SequenceError`` if an event ID or sequence number is already in the outbox.
         Some of the other rows may have been inserted by then.
         """
-        self._allocate(connection, [row for row in rows if row.event.ordered])
+        # Two transactions that lock channels in different orders could deadlock, so lock them in sorted order. The sort
+        # keeps the order of events within a channel.
+        by_channel = sorted(rows, key=lambda row: row.event.channel)
         lease = self._lease if leased else 0
-        # SQLite has no round trips to save.
-        may_share = len(rows) > 1 and connection.dialect.name != "sqlite"
-        groups = batched_by_size(rows, _bytes_of, self._max_bytes) if may_share else [[row] for row in rows]
+        if len(rows) < _MIN_BATCH:
+            for row in by_channel:
+                self._allocate(connection, [row])
+                self._insert_alone(connection, row, lease)
+            return []
+        self._allocate(connection, by_channel)
         shared = []
-        for group in groups:
+        for group in self.groups(connection, rows):
             if len(group) > 1 and self._insert_together(connection, group, lease):
                 shared.append(group)
             else:
@@ -86,13 +93,20 @@ class OutboxWriter:
                     self._insert_alone(connection, row, lease)
         return shared
 
+    def groups(self, connection: Connection, rows: Sequence[OutgoingEvent]) -> Iterable[Sequence[OutgoingEvent]]:
+        """Split the rows into groups that can each share an INSERT."""
+        # SQLite has no round trips to save.
+        may_share = len(rows) > 1 and connection.dialect.name != "sqlite"
+        return batched_by_size(rows, _bytes_of, self._max_bytes) if may_share else [[row] for row in rows]
+
     def try_lock(self, connection: Connection, channel: str) -> bool:
         """Lock the channel, or return False if another transaction holds the lock."""
         return self._sequences.try_lock(connection, channel)
 
     def _allocate(self, connection: Connection, rows: Sequence[OutgoingEvent]) -> None:
-        allocated = self._sequences.allocate(connection, [row.event for row in rows])
-        for row, numbers in zip(rows, allocated, strict=True):
+        ordered = [row for row in rows if row.event.ordered]
+        allocated = self._sequences.allocate(connection, [row.event for row in ordered])
+        for row, numbers in zip(ordered, allocated, strict=True):
             row.event = dataclasses.replace(row.event, sequence=numbers.sequence)
             row.prev_sequence = numbers.previous
 
@@ -162,23 +176,43 @@ class OutboxWriter:
             " a backup? Set last_sequence to the highest sequence among the channel's events",
         )
 
-    def row_ids(self, connection: Connection, event_ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, int]:
-        """Map event IDs to row IDs, omitting events that aren't visible to the connection's transaction."""
-        table = connection.dialect.identifier_preparer.format_table(self._tables.outbox)
-        if connection.dialect.name != "sqlite":
-            # At SERIALIZABLE every read takes locks, so a scan would block on other transactions' rows.
-            table += f" FORCE INDEX (uq_{self._tables.outbox.name}_event_id)"
-        batch_size = max(1, min(_MAX_IDS, self._max_bytes // _BYTES_PER_ID))
+    def row_ids(
+        self, connection: Connection, event_ids: Sequence[uuid.UUID], table: Table | None = None
+    ) -> dict[uuid.UUID, int]:
+        """Map event IDs to row IDs, omitting events that aren't visible to the connection's transaction.
+
+        ``table`` is the outbox, which is the default, or the table of scheduled events.
+        """
         found: dict[uuid.UUID, int] = {}
-        for some in batched(event_ids, batch_size):
-            wanted = ",".join(f"x'{event_id.hex}'" for event_id in some)
-            # The LIMIT overrides the session's sql_select_limit, which may be lower. The unused status column keeps the
-            # index from covering the query, because MariaDB 11 would scan a small covering index.
-            chosen = f"SELECT event_id, id, status FROM {table}"  # noqa: S608
-            statement = f"{chosen} WHERE event_id IN ({wanted}) LIMIT {len(some)}"
-            rows = connection.exec_driver_sql(statement)
+        for some in self._id_batches(event_ids):
+            # The unused column keeps the index from covering the query, as MariaDB 11 scans a small covering index.
+            columns = "event_id, id, schema_version"
+            query = _select_by_event_id(connection, columns, self._tables.outbox if table is None else table, some)
+            # The LIMIT overrides the session's sql_select_limit, which may be lower.
+            rows = connection.exec_driver_sql(f"{query} LIMIT {len(some)}")
             found.update((uuid.UUID(bytes=bytes(event_id)), row_id) for event_id, row_id, _ in rows)
         return found
+
+    def is_any_known(self, connection: Connection, event_ids: Sequence[uuid.UUID]) -> bool:
+        """Return whether the outbox or the table of scheduled events has one of the IDs."""
+        for some in self._id_batches(event_ids):
+            recorded = _select_by_event_id(connection, "1", self._tables.outbox, some)
+            scheduled = _select_by_event_id(connection, "1", self._tables.scheduled, some)
+            if connection.exec_driver_sql(f"{recorded} UNION ALL {scheduled} LIMIT 1").first() is not None:
+                return True
+        return False
+
+    def _id_batches(self, event_ids: Sequence[uuid.UUID]) -> Iterator[Sequence[uuid.UUID]]:
+        return batched(event_ids, max(1, min(_MAX_IDS, self._max_bytes // _BYTES_PER_ID)))
+
+
+def _select_by_event_id(connection: Connection, columns: str, table: Table, event_ids: Sequence[uuid.UUID]) -> str:
+    source = connection.dialect.identifier_preparer.format_table(table)
+    if connection.dialect.name != "sqlite":
+        # At SERIALIZABLE every read takes locks, so a scan would block on other transactions' rows.
+        source += f" FORCE INDEX (uq_{table.name}_event_id)"
+    wanted = ",".join(f"x'{event_id.hex}'" for event_id in event_ids)
+    return f"SELECT {columns} FROM {source} WHERE event_id IN ({wanted})"  # noqa: S608
 
 
 def _bytes_of(row: OutgoingEvent) -> int:

@@ -14,7 +14,7 @@ For the application's connections:
 
 - ``foreign_session`` and ``borrowed``: run the relay's statements in a session that the application owns.
 - ``binary_values``: works around drivers that escape bytes wrongly. Every statement that binds bytes must use it.
-- ``last_command``: detects whether a connection has been used since the relay's last INSERT.
+- ``before_command``: reports each command before the driver sends it. ``statement_effects`` tells whether it commits.
 - ``pools`` and ``pool_share``: keep the relay from leaking or exhausting the pool's connections.
 - ``tcp_limits``: detects dead connections with TCP keepalives.
 - ``interrupted``: discards a connection that was interrupted mid-statement.

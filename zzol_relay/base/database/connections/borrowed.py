@@ -10,12 +10,13 @@ from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.pool import NullPool, PoolProxiedConnection
 
 
-def borrow(driver_connection: Any, drivername: str) -> Connection:
+def borrow(driver_connection: Any, drivername: str, info: dict[str, Any] | None = None) -> Connection:
     """Wrap ``driver_connection`` in a ``Connection`` that runs statements but never commits, rolls back or closes it.
 
-    ``drivername`` is a URL scheme, such as ``mariadb+pymysql``. Borrowing sends nothing to the server.
+    ``drivername`` is a URL scheme, such as ``mariadb+pymysql``. Borrowing sends nothing to the server. ``info``
+    becomes ``Connection.info``, which is otherwise shared by all connections to one server version.
     """
-    return Connection(_engine(drivername), cast(PoolProxiedConnection, _Borrowed(driver_connection)))
+    return Connection(_engine(drivername), cast(PoolProxiedConnection, _Borrowed(driver_connection, info)))
 
 
 class _Borrowed:
@@ -23,12 +24,15 @@ class _Borrowed:
 
     is_valid = True
 
-    def __init__(self, driver_connection: Any) -> None:
+    def __init__(self, driver_connection: Any, info: dict[str, Any] | None) -> None:
+        self._info = info
         self.dbapi_connection = driver_connection
         self.cursor = driver_connection.cursor
 
     @property
     def info(self) -> dict[str, Any]:
+        if self._info is not None:
+            return self._info
         # Cache per server version rather than per connection, because a framework may reconnect for every request.
         return _shared_info(getattr(self.dbapi_connection, "get_server_info", str)())
 

@@ -10,7 +10,7 @@ the relay's other connections are waiting for the caller.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 from sqlalchemy import URL, Connection, create_engine, event
 from sqlalchemy.exc import DBAPIError
@@ -19,6 +19,7 @@ from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.base.untraced import untraced
 
+T = TypeVar("T")
 Level = Literal["READ COMMITTED", "READ UNCOMMITTED"]
 
 _LEVEL = "zzol_lookup_level"
@@ -48,7 +49,11 @@ class Lookups:
         self._engine.dialect.do_rollback = lambda connection: None  # type: ignore[method-assign, assignment]
 
     def scalar(self, caller: Connection, query: Callable[[Connection], Any], level: Level) -> Any:
-        """Return the first value that ``query`` selects, or None. An async ``caller``'s event loop isn't blocked.
+        """Return the first value that ``query`` selects, or None. See ``read``."""
+        return self.read(caller, lambda own: query(own).scalar(), level)
+
+    def read(self, caller: Connection, query: Callable[[Connection], T], level: Level) -> T:
+        """Call ``query``, which must fetch its rows, and return its result. An async ``caller``'s loop isn't blocked.
 
         ``READ UNCOMMITTED`` also sees what the caller's transaction has written so far.
         """
@@ -60,7 +65,7 @@ class Lookups:
         """Drop the connection. In a forked child, pass ``close=False`` to leave it open for the parent."""
         self._engine.dispose(close=close)
 
-    def _read_or_reconnect(self, query: Callable[[Connection], Any], level: Level) -> Any:
+    def _read_or_reconnect(self, query: Callable[[Connection], T], level: Level) -> T:
         try:
             return self._read(query, level)
         except DBAPIError as error:
@@ -69,9 +74,9 @@ class Lookups:
         # The server may have restarted while this connection was idle. That must not fail the caller's transaction.
         return self._read(query, level)
 
-    def _read(self, query: Callable[[Connection], Any], level: Level) -> Any:
+    def _read(self, query: Callable[[Connection], T], level: Level) -> T:
         with untraced(), self._engine.connect() as connection:
             if connection.info.get(_LEVEL) != level:
                 connection.exec_driver_sql(f"SET SESSION TRANSACTION ISOLATION LEVEL {level}")
                 connection.info[_LEVEL] = level
-            return query(connection).scalar()
+            return query(connection)

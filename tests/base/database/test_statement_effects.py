@@ -1,0 +1,48 @@
+"""Which statements the relay takes for a commit or a rollback."""
+
+import pytest
+
+from zzol_relay.base.database.connections.statement_effects import Effect, effect_of
+
+STATEMENTS = {
+    Effect.COMMIT: ["COMMIT", " commit ;\n"],
+    Effect.ROLLBACK: ["ROLLBACK", "rollback;"],
+    Effect.NONE: ["RELEASE SAVEPOINT sa_savepoint_1", "RELEASE SAVEPOINT `s1_x2`"],
+    Effect.MAY_COMMIT: [
+        "COMMIT AND CHAIN",
+        "/* route='a' */ -- b\n # c\n commit",
+        "/*!40101 COMMIT */",
+        "BEGIN",
+        "start transaction read only",
+        "XA END 'x'",
+        "CREATE OR REPLACE VIEW v AS SELECT 1",
+        "create unique index i on t (a)",
+        "DROP TABLE temporary_rooms",
+        "TRUNCATE t",
+        "GRANT SELECT ON t TO ann",
+        "SET @a = 1, @@session.autocommit = ON",
+        "SET STATEMENT lock_wait_timeout = 1 FOR ALTER TABLE t FORCE",
+        "EXECUTE prepared",
+        "INSERT INTO t VALUES ('it''s; \\' fine'); COMMIT",
+        "RELEASE SAVEPOINT a; COMMIT",
+    ],
+    Effect.UNKNOWN: [
+        "",
+        "ROLLBACK TO SAVEPOINT a",
+        "ROLLBACK; INSERT INTO t VALUES (1)",
+        "RELEASE SAVEPOINT a; ROLLBACK",
+        "CREATE TEMPORARY TABLE t (a INT)",
+        "CALL save()",
+        "SET AUTOCOMMIT = 0",
+        "SELECT 1 /* ; COMMIT */",
+        "UPDATE t SET autocommit = 1",
+        "INSERT INTO chat VALUES ('\\'; COMMIT', \"; DROP TABLE chat\", '\udc80')",
+    ],
+}
+
+
+@pytest.mark.parametrize("effect", STATEMENTS)
+def test_the_effect_of_text_and_bytes(effect):
+    for sql in STATEMENTS[effect]:
+        assert effect_of(sql) is effect, sql
+        assert effect_of(sql.encode(errors="surrogateescape")) is effect, sql
