@@ -5,11 +5,13 @@ To run other seeds, give one number or an inclusive range::
     TEST_SEEDS=1-50 .venv/bin/python -m pytest tests/hub/test_control_at_random.py
 
 A seed fixes the calls, but not the timing. Each call reaches both hubs before the next is made, but may not have taken
-effect yet. Each round of calls ends with a *probe*: an event in every channel, which only its members may receive.
+effect yet, because the test postpones the wait for confirmations. Each round of calls ends with a *probe*: an event in
+every channel, which only its members may receive.
 """
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import random
 import time
@@ -23,6 +25,7 @@ from tests.support.selection import seeds
 from tests.support.waiting import until
 from zzol_relay.hub import RefusedError
 from zzol_relay.hub.control import directives
+from zzol_relay.hub.redis.confirmations import Confirmations
 
 USUAL_SEEDS = (3, 2, 14, 29)
 """Between them, these let subscriptions expire, withdraw waiting subscribes, and subscribe a blocked client."""
@@ -50,6 +53,7 @@ class Run:
         self.peers = {}
         self.numbers = itertools.count()
         self.forbidden = []
+        self.confirmations = []
         self.last_expiry = 0
         self.may_join = asyncio.Event()
         self.may_join.set()
@@ -196,6 +200,8 @@ class Run:
 
     async def settle(self):
         await until(self.is_idle)
+        while self.confirmations:
+            assert await self.confirmations.pop()() == []
         await assert_soon(self.members, self.expected_members())
         await assert_soon(lambda: set(self.open_peers()), {each.name for each in self.model.devices if each.is_online})
 
@@ -226,6 +232,12 @@ class Run:
 async def test_clients_receive_what_the_model_predicts(seed, sqlite_engine, make_relay, serve, monkeypatch):
     monkeypatch.setattr(directives, "CHECK_INTERVAL_SECONDS", 0.02)
     monkeypatch.setattr(directives, "_LOCAL_EXECUTION_TIMEOUT_SECONDS", 0.01)
+    wait = Confirmations.wait
+
+    async def wait_later(*arguments):
+        run.confirmations.append(functools.partial(wait, *arguments))
+
+    monkeypatch.setattr(Confirmations, "wait", wait_later)
     async with contextlib.AsyncExitStack() as exits:
         run = Run(seed, Backend(sqlite_engine, make_relay, serve, exits))
         run.servers = [await run.backend.serve(snapshot=run.snapshot, **LIMITS) for _ in range(2)]

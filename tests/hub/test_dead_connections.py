@@ -2,6 +2,7 @@
 
 import contextlib
 from unittest import mock
+from unittest.mock import AsyncMock
 
 import centrifuge
 import pytest
@@ -14,6 +15,7 @@ from tests.support.timeouts import SHORT
 from tests.support.waiting import until
 from zzol_relay.hub import RefusedError
 from zzol_relay.hub.control import directives
+from zzol_relay.hub.redis.confirmations import Confirmations
 
 UNCONFIRMED = "zzol:{hubs}:unconfirmed"
 
@@ -182,7 +184,9 @@ async def test_a_client_that_has_missed_its_unsubscribe_does_not_go_on(backend, 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("repeated", [False, True])
-async def test_a_client_that_resumes_while_its_kick_waits_is_removed(backend, repeated):
+async def test_a_client_that_resumes_while_its_kick_waits_is_removed(backend, repeated, monkeypatch):
+    # The caller would otherwise wait for as long as the kick does.
+    monkeypatch.setattr(Confirmations, "wait", AsyncMock(return_value=[]))
     here, there = await backend.serve(kick_wait=600), await backend.serve()
     phone = await player(here, allow=["room"])
     await phone.ask("subscribe", channel="room:A")

@@ -42,7 +42,7 @@ def polls(monkeypatch):
 @pytest.mark.parametrize("channel", ["room:A", "log:A"])
 async def test_the_event_before_a_kick_arrives_first(backend, polls, channel):
     rules = {"log": Rules(ephemeral=True)}
-    here, there = await backend.serve(), await backend.serve(kick_wait=60, publish=Forward(), rules=rules)
+    here, there = [await backend.serve(kick_wait=60, publish=Forward(), rules=rules) for _ in range(2)]
     kicks = {
         "a": lambda: here.hub.disconnect("a"),
         "b": lambda: here.hub.block("b"),
@@ -51,12 +51,12 @@ async def test_the_event_before_a_kick_arrives_first(backend, polls, channel):
     }
     a, b, c, d = peers = [await player(there, user, channels=[channel]) for user in kicks]
     backend.record(channel, "you are out", send=False)
-    for kick in kicks.values():
-        await kick()
+    kicking = asyncio.gather(*[kick() for kick in kicks.values()])
     if channel == "room:A":
         await until(lambda: len(polls) > 3 and knows(there, "d", channel))
         assert (await d.ask("publish", channel=channel, data=1))["code"] == 103
         backend.send()
+    await kicking
     assert [await a.closed(), await b.closed()] == [3503, 3503]
     ends = [(await peer.push())["unsubscribe"] for peer in (c, d)]
     assert ends == [{"code": 2000, "reason": "server unsubscribe"}, {"code": 2000, "reason": "blocked"}]
@@ -201,7 +201,7 @@ async def test_a_block_stops_a_client_that_is_entering(backend):
 
 @pytest.mark.extended
 async def test_the_hubs_restore_what_redis_loses(backend, redis_client, monkeypatch):
-    monkeypatch.setattr(user_table, "_RECORDS_PER_PAGE", 2)
+    monkeypatch.setattr(user_table, "RECORDS_PER_PAGE", 2)
     first, users = await backend.serve(), ["ann", "a b", "tab\t", "방", "eve"]
     for user in users:
         await first.hub.block(user)
@@ -222,11 +222,13 @@ async def test_the_hubs_restore_what_redis_loses(backend, redis_client, monkeypa
 
 @pytest.mark.extended
 async def test_a_hub_that_has_missed_the_directive_makes_up_for_it(backend, monkeypatch):
-    here = await backend.serve()
+    here = await backend.serve(kick_wait=0.01)
     monkeypatch.setattr(directives.Directives, "received", lambda self, directives: None)
     deaf = await backend.serve()
     ann = await player(deaf, channels=["room:A"])
-    await here.hub.block("ann")
+    monkeypatch.setattr(deaf.hub._blocks, "take", lambda rows: None)
+    with pytest.raises(BrokerUnavailableError, match="didn't confirm"):
+        await here.hub.block("ann")
     assert await ann.closed() == 3503
 
 
@@ -244,17 +246,12 @@ async def test_a_change_that_redis_denies_is_not_stored(command, backend, redis_
 
 
 @pytest.mark.extended
-async def test_the_tables_are_bounded(backend, redis_client, monkeypatch):
+async def test_the_table_of_subscriptions_is_bounded(backend, redis_client, monkeypatch):
     monkeypatch.setattr(user_table, "MAX_RECORDS", 2)
     hub = (await backend.serve()).hub
     for user in "abc":
         await hub.subscribe("room:A", user)
     assert len(redis_client.zrange("zzol:{hubs}:subscriptions:ends", 0, -1)) == 2
-    await hub.block("a")
-    await hub.block("b")
-    with pytest.raises(RefusedError, match="blocks already"):
-        await hub.block("c")
-    assert redis_client.pttl(BLOCKS) > 0
 
 
 @pytest.mark.extended

@@ -281,9 +281,10 @@ async def test_unsubscribe_withdraws_a_subscription_that_a_reconnect_is_restorin
     ann = await there.open()
     connecting = asyncio.create_task(ann.ask("connect", token=signed(), subs={"room:A": {}}))
     await until(snapshot.called.is_set)
-    await here.hub.unsubscribe("room:A", "ann")
+    kicking = asyncio.create_task(here.hub.unsubscribe("room:A", "ann"))
     await until(lambda: not there.hub._registry.subscriptions.get("ann", "room:A"))
     snapshot.may_return.set()
+    await kicking
     assert (await connecting)["subs"] == {}
 
 

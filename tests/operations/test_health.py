@@ -29,7 +29,7 @@ from zzol_relay.telemetry import CleanedUp, LoopFailed, Settled
 
 LOOPS = {
     "heartbeat", "poller", "poller-lease", "scheduled", "scheduled-busy", "recovery", "retries", "pauses",
-    "overdue-cleanup", "dispatcher", "settler", "parking", "trim", "loss-check",
+    "overdue-cleanup", "dispatcher", "settler", "parking", "trim", "loss-check", "blocks",
 }  # fmt: skip
 
 

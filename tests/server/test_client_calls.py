@@ -94,13 +94,12 @@ def test_whitelist_and_refresh(server, api):
 
 
 @pytest.mark.extended
-def test_a_session_narrows_a_call_down(server, api):
+def test_a_call_with_a_session_is_refused(server, api):
     with server.client(token("sam"), "room:s") as sam:
         who = {"user": "sam", "session": "of another connection"}
-        api.subscribe(cent.SubscribeRequest(channel="room:other", **who))
-        api.unsubscribe(cent.UnsubscribeRequest(channel="room:s", **who))
-        api.refresh(cent.RefreshRequest(expired=True, **who))
-        api.disconnect(cent.DisconnectRequest(**who))
+        for call in ("subscribe", "unsubscribe", "refresh", "disconnect"):
+            error = server.post(call, who | {"channel": "room:s"} if "subscribe" in call else who).json()["error"]
+            assert (error["code"], "'session' is not supported" in error["message"]) == (107, True)
         api.subscribe(cent.SubscribeRequest(user="sam", channel="room:last", session=""))
         assert push(sam, "subscribe")["channel"] == "room:last"
         assert "presence" in server.post("presence", {"channel": "room:s"}).json()["result"]
@@ -168,7 +167,7 @@ def test_a_batch_is_bounded(server):
         (cent.SubscribeRequest(user="ann", channel="nope:1"), 102, "^unknown channel$"),
         (cent.SubscribeRequest(user="", channel="room:1"), 107, "name a user"),
         (cent.SubscribeRequest(user="ann", channel="room:1", b64info="MQ=="), 107, "'b64info' is not supported"),
-        (cent.UnsubscribeRequest(user="ann", channel="nope:1", session="s"), 102, "^unknown channel$"),
+        (cent.UnsubscribeRequest(user="ann", channel="nope:1"), 102, "^unknown channel$"),
         (cent.ChannelsRequest(pattern="{a,b}" * 20), 107, "alternatives"),
         (cent.SubscribeRequest(user="ann", channel="audit:1"), 103, "nobody"),
         (cent.SubscribeRequest(user="ann", channel="user:#bob"), 103, "personal"),

@@ -12,6 +12,7 @@ from tests.support.waiting import until
 from tests.support.web import answers
 from tests.upgrades.directive_program import GIVING_ORDERS
 from zzol_relay import Stream
+from zzol_relay.app.internals import process_of
 from zzol_relay.embedded.process import free_port
 
 pytestmark = [pytest.mark.upgrades, pytest.mark.release]
@@ -43,6 +44,7 @@ async def test_kicks_and_bans_cross_between_releases(
         await check_missed_kick(new.hub, old_hub, new, old, "joe")
 
         await check_presence(relay, old, new)
+        await check_stored_blocks(relay, sqlite_engine, old_hub, old, new)
 
         kept, other = await player(old, "kim"), await player(old, "kim")
         await new.hub.disconnect("kim", keep=[kept.id])
@@ -97,6 +99,33 @@ async def check_missed_kick(hub, call, server, next_server, user):
     back = await player(next_server, user, allow=["room"])
     result = await back.subscribe("C", **phone.positions["room:C"])
     assert result.get("code") == 103
+
+
+async def check_stored_blocks(relay, engine, old_hub, old, new):
+    """Blocks in transactions reach the old hub, and the old hub's calls reach the database."""
+
+    def is_stored(user):
+        return bool(process_of(relay).tools.blocks.page(user)[0])
+
+    async def enters(server, user):
+        await reach(old_hub, server)
+        return bool((await player(server, user)).id)
+
+    sue = await player(old, "sue")
+    with relay.begin(engine) as connection:
+        relay.block(connection, "sue")
+    assert await sue.closed() == 3503
+    await old_hub("unblock", "sue")
+    await until(lambda: not is_stored("sue"), 30)
+    assert [await enters(old, "sue"), await enters(new, "sue")] == [True, True]
+
+    await old_hub("block", "tom")
+    await until(lambda: is_stored("tom"), 30)
+    assert [await enters(old, "tom"), await enters(new, "tom")] == [False, False]
+    with relay.begin(engine) as connection:
+        relay.unblock(connection, "tom")
+    await until(lambda: not new.hub._registry.blocks.get("tom", ""), 30)
+    assert [await enters(old, "tom"), await enters(new, "tom")] == [True, True]
 
 
 async def check_presence(relay, old, new):

@@ -32,6 +32,7 @@ from zzol_relay.direct.redis.publisher import STALL_TIMEOUT_SECONDS, DirectPubli
 from zzol_relay.direct.requests import Requests
 from zzol_relay.hub.callback_timer import with_timers
 from zzol_relay.hub.private_fields import PrivateFields
+from zzol_relay.hub.sql.blocks import BlockStore
 from zzol_relay.hub.sql.channel_log import ChannelLog
 from zzol_relay.hub.sql.visits import VisitStore
 from zzol_relay.projections import Projection
@@ -292,6 +293,7 @@ class RealTime(Part):
                 self._database, self._settings, lambda: [each.per_user for each in self._running_hubs.copy()]
             ),
             visits=hubs.Visits(VisitStore(self._database, self._key_of)),
+            blocks=BlockStore(self._database),
             lifecycle=_HubLifecycle(
                 per_user, self._on_hub_state_change, self._running_hubs, self.draining_hubs, self.hub_loops
             ),

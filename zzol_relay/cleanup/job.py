@@ -152,6 +152,7 @@ class Cleanup(Part):
             ("inbox_checkpoint", store.delete_checkpoints()),
             ("inbox_dead_letter", store.delete_dead_letters()),
             ("relay_failure", store.delete_failures()),
+            ("relay_block", store.delete_blocks()),
             ("relay_audit", store.delete_audit_entries()),
         ):
             try:

@@ -11,6 +11,7 @@ from typer.core import TyperGroup
 from zzol_relay.base.config.settings_file import load_settings, read_file
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.cli import logs
+from zzol_relay.cli.blocks import app as blocks
 from zzol_relay.cli.check import check
 from zzol_relay.cli.context import Options
 from zzol_relay.cli.dashboard import dashboard
@@ -53,7 +54,7 @@ Exit codes:
 _SECTIONS = {
     "Set up": ("init", "migrate", "sql-api", "check", "settings", "schema"),
     "Run": ("worker", "serve", "dashboard", "loadtest"),
-    "See and solve problems": ("status", "find", "dead-letters", "retries", "pause", "resume"),
+    "See and solve problems": ("status", "find", "dead-letters", "retries", "pause", "resume", "blocks"),
     "After Redis or the database has lost data": ("republish", "dismiss-loss", "undone", "database-restored"),
     "Maintenance": ("reshard", "recover", "cleanup", "recurring", "forget-per-user"),
 }
@@ -109,6 +110,7 @@ app.command("check")(check)
 app.command("status")(status)
 app.command("pause")(pause)
 app.command("resume")(resume)
+app.add_typer(blocks, name="blocks")
 app.command("database-restored")(database_restored)
 app.command("reshard")(reshard)
 app.add_typer(retries, name="retries")

@@ -20,6 +20,7 @@ from zzol_relay.base.database.connections.errors import is_outage
 from zzol_relay.base.errors import BrokerError, ConfigurationError, InvalidEventError, PausedError, SchemaError
 from zzol_relay.base.log import get_logger
 from zzol_relay.dashboard.auth import Access, AuthRefusedError, Sessions
+from zzol_relay.dashboard.blocks import block_routes
 from zzol_relay.dashboard.clients import client_routes
 from zzol_relay.dashboard.events import EventPages
 from zzol_relay.dashboard.failure_lists import failure_routes
@@ -104,6 +105,7 @@ def make_dashboard(
         Route("/pauses/pause", site.action(pauses.pause), methods=["POST"]),
         Route("/pauses/resume", site.action(pauses.resume), methods=["POST"]),
         *client_routes(site),
+        *block_routes(site),
         Route("/events/{id}", site.page(events.event)),
         Route("/find", site.page(events.find)),
         Route("/history", site.page(HistoryPage(site).show)),

@@ -13,7 +13,7 @@ To read the code, begin with ``events``. Throughout this package, a ``wrapper`` 
   ``models`` connect Django's signals.
 - Consumers: ``consumers`` declares handlers, which run inside a ``handler_transaction``.
 - Hub: ``asgi`` serves the hub, and authenticates clients with ``handshakes``, ``hub_users``, ``sessions`` and
-  ``logins``.
+  ``logins``. ``blocks`` bans users.
 - Connections: ``threads`` cleans up connections on consumer and hub threads. ``replicas`` handles routers that send
   reads to a replica, and ``consistent_reads`` makes a state match its position.
 - Django Channels: ``channels`` is the channel layer, and ``callers`` finds the transaction that a send belongs to.
@@ -22,6 +22,7 @@ To read the code, begin with ``events``. Throughout this package, a ``wrapper`` 
 """
 
 from zzol_relay.django.asgi import with_hub
+from zzol_relay.django.blocks import block, unblock
 from zzol_relay.django.consumers import consumer
 from zzol_relay.django.dashboard import dashboard_urls
 from zzol_relay.django.declarations import declare
@@ -30,6 +31,7 @@ from zzol_relay.django.relays import get_relay
 
 __all__ = [
     "apublish",
+    "block",
     "cancel",
     "consumer",
     "dashboard_urls",
@@ -40,5 +42,6 @@ __all__ = [
     "record",
     "record_all",
     "record_now",
+    "unblock",
     "with_hub",
 ]

@@ -26,8 +26,9 @@ How an entry gets from Redis to the clients:
    ``lag_probes`` extends it to detect lag behind a proxy. The ``scheduler`` spreads a large room's writes over several
    iterations, so that other rooms are served in between.
 
-``control/`` implements server-side commands such as disconnecting a user, and ``presence/`` tracks who is in each
-channel. ``keepalive`` pings clients, ``statistics`` reports to the dashboard, ``drain`` handles graceful shutdown, and
+``control/`` implements server-side commands such as disconnecting a user, ``blocks/`` knows who is banned, and
+``presence/`` tracks who is in each channel.
+``keepalive`` pings clients, ``statistics`` reports to the dashboard, ``drain`` handles graceful shutdown, and
 ``snapshots`` implements ``Relay.snapshot``. SQL queries are in ``sql/``; Redis commands and scripts are in ``redis/``.
 
 Design decisions:

@@ -449,6 +449,8 @@ class Member:
         self.grant = grant
         # The expiry and info set by the backend or a directive. A token can't extend this expiry or replace this info.
         self.server_grant: Grant | None = None
+        # Ends the stored server-side subscription when the application removes this member for good.
+        self.on_removed: Callable[[Member], None] | None = None
         self.wants_join_leave = rules.joins == "always" or (rules.joins == "asked" and wants_join_leave)
         # The client's snapshot includes all recorded events up to this sequence number.
         self.snapshot_sequence = 0
@@ -519,7 +521,8 @@ class Member:
     def unsubscribe(self, reason: str = "", *, code: int = UnsubscribeCode.BY_SERVER) -> None:
         """Remove the member from the channel, leaving its connection open.
 
-        With the default code, the client does not resubscribe automatically.
+        With the default code, the client does not resubscribe automatically. A subscription from ``Hub.subscribe`` also
+        ends, so the user's other connections lose the channel when they next reconnect.
 
         Args:
             reason: A message for the client.
@@ -535,6 +538,8 @@ class Member:
             reason = reason or "server unsubscribe"
             push = {"channel": self.channel_name, "unsubscribe": {"code": int(code), "reason": reason}}
             self.client.reply({"push": push})
+        if self.on_removed is not None and code == UnsubscribeCode.BY_SERVER:
+            self.on_removed(self)
         self.end()
 
     def take_grant(self, grant: Grant | None) -> None:

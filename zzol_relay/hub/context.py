@@ -13,6 +13,7 @@ from zzol_relay.hub.per_user import OtherKeys
 from zzol_relay.hub.presence.visits import Visits
 from zzol_relay.hub.private_fields import PrivateFields
 from zzol_relay.hub.rooms.shard import ReadStoredEpoch
+from zzol_relay.hub.sql.blocks import BlockStore
 from zzol_relay.hub.sql.channel_log import ChannelLog
 
 
@@ -45,4 +46,5 @@ class HubContext:
     other_private_keys: OtherKeys
     private_fields: PrivateFields
     visits: Visits
+    blocks: BlockStore
     lifecycle: LifecycleListener

@@ -12,7 +12,7 @@ import math
 import signal
 import threading
 import urllib.parse
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from http import HTTPStatus
 from typing import Any, Self
 
@@ -34,12 +34,13 @@ from zzol_relay.hub.auth.jwks import KeysUnavailableError
 from zzol_relay.hub.auth.tokens import ClientAuthenticator
 from zzol_relay.hub.backend.backend import Backend, headers_to_forward
 from zzol_relay.hub.backend.calls import BackendCalls
+from zzol_relay.hub.blocks.change import User
+from zzol_relay.hub.blocks.enforced import EnforcedBlocks
 from zzol_relay.hub.callbacks import Callbacks
 from zzol_relay.hub.client import Client, Identify, Member
 from zzol_relay.hub.commands import Commands
 from zzol_relay.hub.context import HubContext
 from zzol_relay.hub.control import directives
-from zzol_relay.hub.control.directives import User
 from zzol_relay.hub.control.server_subscriptions import Options, ServerSubscriptions
 from zzol_relay.hub.control.unconfirmed import Unconfirmed
 from zzol_relay.hub.drain import DrainSignal, close_all
@@ -165,13 +166,14 @@ class Hub:
         self._presence = Presence(self._registry, self._clients, self._rooms, statistics.report, observe)
         self._visits = context.visits
         self._unconfirmed = Unconfirmed(self._registry.unconfirmed, self._registry.subscriptions)
+        self._blocks = EnforcedBlocks(context.blocks, self._registry)
         membership = Membership(
             rooms=self._rooms,
             listeners=(self._presence, self._visits),
             callbacks=callbacks,
             limits=limits,
             observe=observe,
-            blocks=self._registry.blocks,
+            blocks=self._blocks,
             backend=self._calls,
             unconfirmed=self._unconfirmed,
             per_user_validator=self._per_user_validator,
@@ -254,10 +256,13 @@ class Hub:
         self.draining = False
         self._calls.start()
         self._directives.start()
+        self._blocks.reset()
+        self._start_loop("hub blocks", self._blocks.follow, 0.0)
         await self._private_fields.read()
         self._filter_private_fields()
         await self._rooms.start()
         await _try_to("register the hub", self._register)
+        await self._blocks.wait_for_first_read()
         loops: list[tuple[str, Callable[[], Awaitable[None]], float]] = [
             ("hub", self._maintenance.check, self._maintenance.interval),
             ("hub positions", self._maintenance.record_quiet_rooms, self.limits.position_interval),
@@ -276,16 +281,14 @@ class Hub:
             loops.append(("hub sessions", self._http_sessions.write, 0.0))
             loops.append(("hub inbox", self._http_sessions.read, 0.0))
         for name, step, interval in loops:
-            loop = repeat(
-                step, interval, LoopHealth(name, _log, self._observe, retry_delays=(0.5, 0.5), explain=_outage)
-            )
-            self._start_loop(name, loop)
+            self._start_loop(name, step, interval)
         return self
 
-    def _start_loop(self, name: str, loop: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _start_loop(self, name: str, step: Callable[[], Awaitable[None]], interval: float) -> None:
+        health = LoopHealth(name, _log, self._observe, retry_delays=(0.5, 0.5), explain=_outage)
+        loop = repeat(step, interval, health)
         task = self._supervisor.start_task(loop, name=f"zzol-relay-{name}", is_needed=lambda task: task in self._tasks)
         self._tasks.append(task)
-        return task
 
     async def _follow_database(self) -> None:
         self._filter_private_fields()
@@ -408,7 +411,6 @@ class Hub:
 
     # Web server integration
 
-    # It wraps this method on each instance.
     async def websocket_handler(self, websocket: ServerConnection) -> None:
         """Handle a connection from ``websockets.asyncio.server.serve``.
 
@@ -747,10 +749,10 @@ class Hub:
     ) -> None:
         """Close a user's connections, or a single connection, on all servers.
 
-        The clients first receive the events committed before this call. This method waits up to a second for this
-        hub's connections to close, unless it runs in one of their commands. A connection that this hub admits
-        afterwards stays open. Other servers act a moment later, so they can still deliver messages, and may close a
-        connection that the user has just opened. To stop the clients from connecting again, use ``Hub.block``.
+        The clients first receive the events committed before this call. The call returns once every hub has closed the
+        connections, so they receive nothing that you publish afterward. In a callback of one of these clients, or of a
+        client that is connecting, it doesn't wait for other hubs. To stop the clients from connecting again, use
+        ``Hub.block``.
 
         Args:
             user: The user whose connections to close.
@@ -761,7 +763,7 @@ class Hub:
 
         Raises:
             ValueError: Neither a user nor a client was given, or an argument is invalid.
-            BrokerError: Redis is unavailable.
+            BrokerUnavailableError: Redis is unavailable, or a hub did not confirm within ``kick_wait`` plus a second.
         """
         check_close_code(code, reason)
         await self._directives.disconnect(user, client, int(code), reason, keep)
@@ -820,8 +822,8 @@ class Hub:
     async def unsubscribe(self, channel: str, user: User | None = None, client: str | None = None) -> None:
         """Remove a user, or a single connection, from a channel on all servers.
 
-        The clients first receive the events committed before this call. To stop them from subscribing again, use
-        ``Hub.block``.
+        The clients first receive the events committed before this call, which returns once every hub has confirmed.
+        To stop the clients from subscribing again, use ``Hub.block``.
 
         Args:
             channel: The channel, as ``stream:key``.
@@ -831,7 +833,7 @@ class Hub:
         Raises:
             RefusedError: The hub does not serve the channel.
             ValueError: Neither a user nor a client was given.
-            BrokerError: Redis is unavailable.
+            BrokerUnavailableError: Redis is unavailable, or a hub did not confirm within ``kick_wait`` plus a second.
         """
         await self._directives.unsubscribe(channel, user, client)
 
@@ -842,24 +844,28 @@ class Hub:
 
             await hub.block("ann", "room:ABCD", until=time.time() + 600)
 
-        The user's clients first receive the events committed before this call. The block also cancels any
-        ``Hub.subscribe`` call for this user in the blocked channels, so call it again if needed after the block ends.
+        The block is stored in the database and in Redis. If one of them is unavailable, this method writes the other
+        and then raises an exception. To block a user as part of your own transaction, use ``Relay.block``.
+
+        The user's clients first receive the events committed before this call. Like ``Hub.disconnect``, it waits for
+        every hub. The block also cancels any ``Hub.subscribe`` call for this user in the blocked channels.
 
         Args:
             user: The user to block.
             channel: Block the user only in this channel. By default, the user cannot connect to any server.
-            until: When the block ends, as a Unix time or a timezone-aware time. The default is after a day.
-                ``Hub.unblock`` ends it sooner.
+            until: When the block ends, as a Unix time or a timezone-aware time. By default, it lasts until it is
+                lifted.
 
         Raises:
             RefusedError: The hub does not serve the channel, or there are too many blocks.
             ValueError: The user ID is empty, or ``until`` is not in the future.
-            BrokerError: Redis is unavailable.
+            BrokerUnavailableError: Redis is unavailable, or a hub did not confirm within ``kick_wait`` plus a second.
+            SQLAlchemyError: The database is unavailable.
         """
-        await self._directives.block(user, channel, _unix_time(until))
+        await self._directives.block(user, channel, until)
 
     async def unblock(self, user: User, channel: str | None = None) -> None:
-        """Lift a block.
+        """Lift a block, in the database and in Redis.
 
         Args:
             user: The user that you passed to ``Hub.block``.
@@ -868,7 +874,8 @@ class Hub:
         Raises:
             RefusedError: The hub does not serve the channel.
             ValueError: The user ID is empty.
-            BrokerError: Redis is unavailable.
+            BrokerUnavailableError: Redis is unavailable.
+            SQLAlchemyError: The database is unavailable.
         """
         await self._directives.unblock(user, channel)
 
@@ -919,11 +926,6 @@ def log_refused_origins_to(hub: Hub, log: logging.LoggerAdapter[logging.Logger])
 def full_channel_name(hub: Hub, name: str) -> str:
     """Prefix a bare key with the hub's default stream, if it has one: ``ABCD`` becomes ``room:ABCD``."""
     return hub._rules.channel(name)
-
-
-def check_channel(hub: Hub, name: str) -> None:
-    """Raise ``RefusedError`` if the hub does not serve the channel."""
-    hub._rooms.shard_of(full_channel_name(hub, name))
 
 
 def check_accepts_direct(hub: Hub, channel: str) -> None:

@@ -20,12 +20,12 @@ from zzol_relay.base.background.user_code import CALLBACK_ERRORS, containing_can
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.telemetry import HubRefused, HubSubscribed, HubUnsubscribed, Observer
 from zzol_relay.hub.backend.calls import BackendCalls
+from zzol_relay.hub.blocks.enforced import EnforcedBlocks
 from zzol_relay.hub.callbacks import Callbacks, OnSubscribe, result_of
 from zzol_relay.hub.client import Client, Member, current_command, pushes_for
 from zzol_relay.hub.control.unconfirmed import Unconfirmed
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.per_user_validation import PerUserValidator
-from zzol_relay.hub.redis.user_table import UserTable
 from zzol_relay.hub.rooms.room import Room
 from zzol_relay.hub.rooms.rooms import Rooms
 from zzol_relay.hub.rooms.snapshot import Snapshot
@@ -57,7 +57,7 @@ class Membership:
         callbacks: Callbacks,
         limits: Limits,
         observe: Observer,
-        blocks: UserTable,
+        blocks: EnforcedBlocks,
         backend: BackendCalls,
         unconfirmed: Unconfirmed,
         per_user_validator: PerUserValidator,

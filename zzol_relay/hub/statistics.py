@@ -70,4 +70,5 @@ class Statistics:
             channels=channels,
             uptime=int(now - self._began_at),
             version=__version__,
+            confirms=True,
         )

@@ -68,6 +68,8 @@ class OpenTransaction:
     """The events that get their outbox rows right before the commit."""
     events: list[OutgoingEvent] = dataclasses.field(default_factory=list)
     """The events written to the outbox. This may include rolled-back events until ``drop_rolled_back`` runs."""
+    after_commit: Callable[[], None] | None = None
+    """Called after a Session or ``relay.begin`` block has committed the transaction. It must not raise exceptions."""
     users: int = 0
     """The number of Sessions and ``relay.begin`` blocks using this transaction that haven't called ``leave`` yet."""
     _unnumbered: dict[uuid.UUID, Event] = dataclasses.field(default_factory=dict)
@@ -252,6 +254,8 @@ class OpenTransaction:
         self.events = []
         if committed and events:
             self.on_commit(events, False)
+        if committed and self.after_commit is not None:
+            self.after_commit()
 
     def _leave_outer_transaction(self, committed: bool, own: Collection[uuid.UUID]) -> None:
         is_last_user = not self.users

@@ -8,12 +8,13 @@ from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta, Struct
+from sqlalchemy.exc import SQLAlchemyError
 
 from zzol_relay.app import Relay
 from zzol_relay.base.background.thread_pool import ThreadPool
+from zzol_relay.base.database.connections.errors import is_outage
 from zzol_relay.hub import CloseCode, Hub, RefusedError
-from zzol_relay.hub.hub import check_channel
-from zzol_relay.hub.wire.codes import ErrorCode
+from zzol_relay.hub.wire.codes import ErrorCode, try_again
 from zzol_relay.hub.wire.protocol import Reply
 from zzol_relay.server.config import Config
 from zzol_relay.server.patterns import matcher
@@ -51,11 +52,6 @@ class Close(Struct):
 class Connections(Struct, kw_only=True):
     user: str | int | None = None
     client: str | None = None
-    session: str | None = None
-    """Selects a single connection in Centrifugo, but never matches a connection here.
-
-    An HTTP transport's session ID is its client's secret, so directives identify a connection only by ``client``.
-    """
 
 
 class Disconnect(Connections, kw_only=True):
@@ -125,8 +121,6 @@ class ClientCalls:
         self._thread = ThreadPool("api")
 
     async def disconnect(self, request: Disconnect) -> Reply:
-        if request.session:
-            return {}
         close = request.disconnect or Close()
         code = close.code or CloseCode.FORCE_DISCONNECT
         reason = "force disconnect" if close.reason is None else close.reason
@@ -135,8 +129,6 @@ class ClientCalls:
         )
 
     async def subscribe(self, request: Subscribe) -> Reply:
-        if request.session:
-            return self._no_match_reply(request.channel)
         data = bytes(request.data)
         directive = self._hub.subscribe(
             request.channel,
@@ -150,8 +142,6 @@ class ClientCalls:
         return await _done(directive)
 
     async def unsubscribe(self, request: Unsubscribe) -> Reply:
-        if request.session:
-            return self._no_match_reply(request.channel)
         return await _done(self._hub.unsubscribe(request.channel, request.user, request.client))
 
     async def block_user(self, request: Block) -> Reply:
@@ -161,8 +151,6 @@ class ClientCalls:
         return await _done(self._hub.unblock(_user(request), request.channel or None))
 
     async def refresh(self, request: Refresh) -> Reply:
-        if request.session:
-            return {}
         if request.expired:
             return await _done(
                 self._hub.disconnect(request.user, request.client, CloseCode.EXPIRED, "connection expired")
@@ -200,11 +188,6 @@ class ClientCalls:
         )
         raise RefusedError(text, ErrorCode.NOT_AVAILABLE)
 
-    def _no_match_reply(self, channel: str) -> Reply:
-        """Return the reply for a call that matches no connection. An unknown channel is still an error."""
-        check_channel(self._hub, channel)
-        return {}
-
     def _channels(self, matches: Callable[[str], object] | None) -> Reply:
         total, found = self._relay.clients.rooms(
             0, max(self._max_results, _MAX_SEARCHED_CHANNELS) if matches else self._max_results
@@ -225,4 +208,8 @@ async def _done(directive: Awaitable[None]) -> Reply:
         await directive
     except ValueError as error:
         raise RefusedError(str(error), ErrorCode.BAD_REQUEST) from None
+    except SQLAlchemyError as error:
+        if not is_outage(error):
+            raise
+        raise try_again("the database is unavailable, so only Redis has this change; try again") from None
     return {}

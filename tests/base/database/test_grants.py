@@ -53,6 +53,8 @@ OLD_ROWS = """
     INSERT INTO zzol_outbox_undone (event_id, stream_key, entry_id, channel, event_type, schema_version, payload,
             occurred_at, status, found_at, updated_at)
         VALUES ('fedcba9876543210', 'k', '1-0', 's', 't', 1, '1', NOW(), 'DISCARDED', '2020-01-01', '2020-01-01');
+    INSERT INTO zzol_relay_block (id, user_id, channel, changed_at, kept_until)
+        VALUES ('0123456789abcdef', 'lifted', '', '2020-01-01', '2020-01-01');
     UPDATE zzol_outbox_event SET status = 'PUBLISHED', due_at = '2020-01-01' WHERE sequence = 1;
     UPDATE zzol_outbox_event SET status = 'IN_PROGRESS', due_at = '2020-01-01' WHERE sequence = 2
 """
@@ -128,7 +130,7 @@ FOR_CHECK = frozenset({"info", "SELECT outbox_channel ", "SELECT outbox_stream "
 USES = {
     "SELECT": r"FROM zzol_{0}\b",
     "INSERT": r"\bINSERT (IGNORE )?INTO zzol_{0}\b",
-    "UPDATE": r"^UPDATE zzol_{0} .*SET .*\b{1} ?=|^INSERT INTO zzol_{0} .* ON DUPLICATE KEY UPDATE",
+    "UPDATE": r"^UPDATE zzol_{0} .*SET .*\b{1} ?=|\bINSERT INTO zzol_{0} .* ON DUPLICATE KEY UPDATE",
     "DELETE": r"^DELETE (zzol_{0} )?FROM zzol_{0}\b",
 }
 """For each privilege, the statements that need it on a table, or on one of its columns."""
@@ -174,6 +176,10 @@ def prepare_work(engine: Engine, producer: Relay, client: redis.Redis) -> None:
     """Events that a worker publishes, gives up, recovers and deletes."""
     *_, poisoned = record(producer, engine, count=4)
     client.lpush(f"{KEY}:seen:{poisoned.event_id}", "of the wrong type")
+    # Blocks that only Redis has: one that has ended, and an active one.
+    copies = {'["old",""]': '0000000000001 1 ["old",""]\t1', '["joe",""]': '9000000000000 1 ["joe",""]\t1'}
+    client.hset("zzol:{hubs}:blocks", mapping={"": "mark", **copies})
+    client.zadd("zzol:{hubs}:blocks:ends", dict.fromkeys(copies.values(), 0))
     add_consumer_dead_letter(engine, 1, consumer="c", status="DONE", updated_at=datetime(2020, 1, 1))
     execute(engine, FAILURE, at="2020-01-01")
     for statement in OLD_ROWS.split(";"):
@@ -182,6 +188,7 @@ def prepare_work(engine: Engine, producer: Relay, client: redis.Redis) -> None:
         producer.record(connection, "room:old", "t", at=timedelta(0))
         connection.exec_driver_sql("UPDATE zzol_outbox_scheduled SET due_at = NULL, ended_at = '2020-01-01'")
         producer.record(connection, "room:due", "t", at=timedelta(0))
+        producer.block(connection, "eve")
         producer.record(connection, "room:refused", "t", at=timedelta(0))
     take_id = "UPDATE zzol_outbox_scheduled SET event_id = :taken WHERE channel = 'room:refused'"
     execute(engine, take_id, taken=poisoned.event_id.bytes)
@@ -228,6 +235,8 @@ def test_the_documented_privileges_fit_a_worker(make_user, engine, database, pro
         relay.ping_redis()
         lose_data(engine, producer, redis_client, facts)
         repair_and_restore(engine, producer, redis_client, facts)
+        # Stopping the relay would interrupt its cleanup, which ends with this table.
+        wait_until(lambda: not column(engine, "SELECT id FROM zzol_relay_audit"))
     relay = make_relay(user.engine, [Stream("jobs")], redis_url=user.redis_url, start=False)
     relay.recurring("jobs:tick", "tick", cron="* * * * * *")
     with relay:
@@ -334,8 +343,10 @@ def test_the_documented_privileges_fit_an_operator(make_user, engine, producer, 
         for page in ("/", "/dead-letters", "/consumer-dead-letters", "/audit", f"/events/{events[3].event_id}"):
             assert visitor.get(page).status == 200, page
         assert visitor.get("/websockets").status == 200
+        assert visitor.post("/blocks/add", {"user": "eve", "duration": "1 day"}).status == 303
+        assert visitor.get("/blocks").status == 200
     # Only reshard needs it, and test_reshard.py runs that as this user.
-    user.check("INSERT relay_shard ", "SELECT relay_block ")
+    user.check("INSERT relay_shard ")
 
 
 @pytest.mark.extended

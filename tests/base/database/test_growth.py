@@ -50,6 +50,7 @@ COMMANDS = (
     "undone list", "undone show {undone}", "undone export", "undone discard --all --yes",
     "republish --since 1m --yes", "dismiss-loss --yes", "forget-per-user room", "reshard chat {shards}",
     "recurring list", "recurring retire room:7 none", "database-restored",
+    "blocks add eve", "blocks list", "blocks lift eve",
 )  # fmt: skip
 EXIT_WITH_1 = {
     "status --health", "find --correlation none", "find none", "dismiss-loss --yes", "forget-per-user room",

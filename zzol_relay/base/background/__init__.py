@@ -40,6 +40,7 @@ On threads::
     loss-check       1 s          detects Redis data loss and lost commits           recovery/recovery.py
     scheduled        0.5 s        records scheduled events that are due              outbox/scheduled/job.py
     scheduled-busy   5 s          records scheduled events in locked channels        outbox/scheduled/job.py
+    blocks           5 s          copies blocks between the database and Redis       hub/blocks/copier.py
     recovery         10 s         releases claims whose leases have expired          outbox/outbox.py
     retries          10 s         closes the failure records of finished retries     outbox/outbox.py
     cleanup          daily        deletes old rows; woken by the calendar thread     cleanup/job.py
@@ -48,6 +49,7 @@ On threads::
 As tasks, in a process with a hub::
 
     hub, hub outbox, hub presence, hub orders, hub inputs    1 s
+    hub blocks                                               1 s
     hub announcements                                        a read that blocks for 0.2 s, or 2 s without joins
     the live reader                                          a read that blocks for 2 s
     hub positions, garbage (only in ``serve``)               10 s

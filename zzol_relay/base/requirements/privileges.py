@@ -45,7 +45,7 @@ _MAINTENANCE: dict[str, TableNeeds] = {
     "relay_secret": _READ,
     "relay_failure": EVERYTHING,
     "relay_pause": _READ,
-    "relay_block": _READ,
+    "relay_block": EVERYTHING,
     "relay_shard": {"SELECT": (), "INSERT": (), "UPDATE": ()},
     "relay_check": {"SELECT": (), "INSERT": (), "UPDATE": ()},
     "relay_stream": {"SELECT": (), "INSERT": (), "UPDATE": ()},
@@ -66,7 +66,8 @@ _GROUPS = frozenset({
     "xreadgroup", "xack", "xautoclaim", "xclaim", "xpending", "xgroup|create", "xgroup|delconsumer", "xinfo|groups",
     "xinfo|consumers", "del", "zadd", "zrange", "zrem", "zremrangebyscore",
 })  # fmt: skip
-_HUB = frozenset({"hdel", "hgetall", "hkeys", "hlen", "hrandfield", "zadd", "zrange", "zrem"})
+_BLOCKS = frozenset({"hdel", "hlen", "zadd", "zrange", "zrem"})
+_HUB = _BLOCKS | {"hgetall", "hkeys", "hrandfield"}
 # Needed for the publish script, for managing epochs, and for the test write that probes Redis after an error.
 _PUBLISH = frozenset({
     "eval", "evalsha", "get", "set", "hget", "hmget", "hset", "hsetnx", "time", "type", "info",
@@ -95,7 +96,7 @@ NEEDS: dict[Role, Needs] = {
             **_INBOX_MAINTENANCE,
             **_MAINTENANCE,
         },
-        _PUBLISH | {"xinfo|groups", "xpending", "xgroup|create", "pexpire", "ping"},
+        _PUBLISH | _BLOCKS | {"xinfo|groups", "xpending", "xgroup|create", "pexpire", "ping"},
     ),
     "operator": Needs(
         {
@@ -111,7 +112,7 @@ NEEDS: dict[Role, Needs] = {
             "relay_duty": {"SELECT": (), "UPDATE": ("progress",)},
             "relay_failure": {"SELECT": (), "UPDATE": ("next_at",)},
             "relay_pause": {"SELECT": (), "INSERT": (), "DELETE": ()},
-            "relay_block": _READ,
+            "relay_block": {"SELECT": (), "INSERT": (), "UPDATE": ()},
             "relay_audit": {"SELECT": (), "INSERT": ()},
             "relay_secret": {"SELECT": (), "INSERT": ()},
             "relay_shard": {"SELECT": (), "INSERT": (), "UPDATE": ()},

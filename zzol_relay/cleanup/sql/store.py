@@ -7,13 +7,15 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from sqlalchemy import Column, ColumnElement, Connection, Row, Select, Table, func, select, true
+from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.batches import batched
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.by_key import MAX_KEYS, delete_by_key, deletes_by_key
 from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.database.connections.errors import is_denied
 from zzol_relay.base.database.connections.one_trip import change_in_one_trip
-from zzol_relay.base.database.dialect import from_now
+from zzol_relay.base.database.dialect import from_now, utc_now
 from zzol_relay.base.database.row_status import SETTLED
 from zzol_relay.base.deployment.sql.durable_streams import DurableStore
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
@@ -239,6 +241,18 @@ class CleanupStore:
         t = self._db.tables.failure
         is_old = t.c.last_at <= from_now(-self._settings.inbox_retention)
         return self._batches(OldRows(t, "last", is_old), self._delete_page)
+
+    def delete_blocks(self) -> Iterator[int]:
+        """Delete the blocks that have ended or were lifted, once no copy in Redis can revive them."""
+        t = self._db.tables.block
+        has_ended = t.c.ends_at.is_(None) | (t.c.ends_at <= utc_now())
+        has_no_copy = (t.c.kept_until <= utc_now()) & t.c.copy_due_at.is_(None)
+        try:
+            yield from self._batches(OldRows(t, "kept", has_ended & has_no_copy), self._delete_page)
+        except DBAPIError as error:
+            # The grants of release 1.11 don't cover this table. The job that copies blocks reports that.
+            if not is_denied(error):
+                raise
 
     def delete_checkpoints(self) -> Iterator[int]:
         """Delete checkpoints that haven't changed for ``checkpoint_retention``.

@@ -9,7 +9,8 @@ other releases and operators rely on it.
 3. ``last_events`` delivers already committed events to a client before it is removed.
 4. ``unconfirmed`` records directives sent to a dead connection, so that they apply to the user's next connection.
 
-``hub/redis/announcements.py`` transports directives. ``hub/redis/user_table.py`` stores persistent ones like blocks.
+``hub/redis/announcements.py`` transports directives. ``hub/redis/user_table.py`` stores persistent ones.
+``hub/blocks`` decides who is blocked.
 
 These rules hold for any combination of calls and reconnects, on any hub. "Later" refers to the order in Redis.
 
@@ -21,6 +22,6 @@ These rules hold for any combination of calls and reconnects, on any hub. "Later
   block: the client may subscribe again on purpose, and a new connection gets its personal and token channels.
 - **An expiry ends on time.** The latest ``Hub.subscribe`` sets the expiry of a subscription that this method created.
   It never puts an expiry on a client's own subscription or on one from a token.
-- **Earlier events arrive before a directive removes a client,** for up to ``kick_wait``. Later events may arrive too,
-  because the caller waits only for its own hub, and only briefly.
+- **Earlier events arrive before a directive removes a client,** for up to ``kick_wait``. Later events don't, because
+  the caller waits until every hub has confirmed the removal. A callback that the removal might wait for is exempt.
 """

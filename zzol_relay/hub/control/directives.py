@@ -15,7 +15,6 @@ import math
 import os
 import secrets
 import time
-import uuid
 import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
@@ -23,10 +22,13 @@ from typing import Any
 
 import msgspec
 
-from zzol_relay.base.background.tasks import TaskSet
+from zzol_relay.base.background.tasks import TaskSet, start_task
 from zzol_relay.base.background.user_code import raise_if_cancelled
+from zzol_relay.base.config.parsing.times import Moment
+from zzol_relay.base.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.telemetry import HubRefused, Observer
+from zzol_relay.hub.blocks.change import LIFTED, Change, User, check_future, checked_end, user_text
 from zzol_relay.hub.client import Client, Member, current_command
 from zzol_relay.hub.control.last_events import send_last_events
 from zzol_relay.hub.control.server_subscriptions import Options, ServerSubscriptions
@@ -35,7 +37,6 @@ from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
 from zzol_relay.hub.redis.announcements import Directive, Disconnect
 from zzol_relay.hub.redis.registry import HubRegistry
-from zzol_relay.hub.redis.user_table import MAX_RECORDS
 from zzol_relay.hub.rooms.rooms import Rooms
 from zzol_relay.hub.rules import Rules
 from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError
@@ -43,25 +44,24 @@ from zzol_relay.hub.wire.protocol import as_json
 
 _log = get_logger("zzol_relay.hub")
 
-User = str | int | uuid.UUID
-"""A user ID. Integers and UUIDs are converted to strings."""
-
 CHECK_INTERVAL_SECONDS = 1.0
 _DAY_SECONDS = 24 * 3600.0
-_MAX_UNIX_TIME = 9_999_999_999
-"""The year 2286. A larger number is most likely in milliseconds."""
 _MAX_CLIENT_ID_LENGTH = 512
 _MAX_INFO_BYTES = 1024
 """Kept small, because every hub holds a subscription's ``info`` in memory for up to a day."""
 _LOCAL_EXECUTION_TIMEOUT_SECONDS = 1.0
 """How long a caller waits for its own hub to execute a directive."""
+_CONFIRMATION_MARGIN_SECONDS = 1.0
+"""How much longer than ``kick_wait`` a caller waits for the hubs to confirm a kick."""
+_ROW_TIMEOUT_SECONDS = 1.0
+"""How long a slow database may keep a block from reaching Redis."""
 _MAX_EXECUTED_EARLY = 10_000
 """How many IDs to remember of disconnects that this hub has executed before their announcement came back."""
 _MIN_BACKOFF_SECONDS = 0.25
 _MAX_BACKOFF_SECONDS = 10.0
 _BLOCKED = "blocked"
 _FORGET = "forget"
-"""An action that only updates the subscription table. Hubs running older releases apply the update too."""
+"""An action that only updates the subscription table."""
 
 _Work = dict[Client, asyncio.Task[None]]
 """The task that completes a directive, for each client that needs one."""
@@ -75,12 +75,19 @@ class _DirectiveQueue:
     task: asyncio.Task[None]
     removed_at: float = 0.0
     """The Unix time at which the latest unsubscribe or block arrived."""
+    removal: asyncio.Future[None] | None = None
+    """Exists while an unsubscribe or block is pending, and is resolved when it has been executed."""
     wake_retry: asyncio.Event | None = None
     """Exists while a subscribe is being retried after an exception. Setting it ends the backoff."""
 
     def ends_subscription(self) -> bool:
         """Return whether a waiting directive withdraws the subscribe in progress, or gives it an expiry in the past."""
         return any(each.action != "subscribe" or 0 < each.expires < time.time() for each in self.waiting)
+
+    def end_removal(self) -> None:
+        if self.removal is not None:
+            self.removal.set_result(None)
+            self.removal = None
 
 
 class Directives:
@@ -102,11 +109,13 @@ class Directives:
         self._rooms = rooms
         self._membership = membership
         self._subscriptions = subscriptions
-        self._blocks = registry.blocks
+        self._blocks = membership.blocks
+        self._blocks.on_block = self._enforce_block
         self._subscription_table = registry.subscriptions
-        self._tables = {table.name: table for table in (self._blocks, self._subscription_table, registry.unconfirmed)}
+        self._tables = {table.name: table for table in (registry.blocks, registry.subscriptions, registry.unconfirmed)}
         self._unconfirmed = unconfirmed
         subscriptions.on_admitted = self._redeliver_subscribes
+        subscriptions.on_removed = self._forget_subscription
         self._limits = limits
         self._observe = observe
         self._tasks = TaskSet(on_error=self._failed)
@@ -124,11 +133,7 @@ class Directives:
 
     async def check(self) -> None:
         """Synchronize this hub's user tables with Redis, and store the unconfirmed directives."""
-
-        def blocked(user: str, channel: str) -> None:
-            self._execute(Directive("block", user=user, channel=channel))
-
-        await self._blocks.check(blocked)
+        await self._registry.blocks.check(self._enforce_block)
         await self._subscription_table.check(self._end_if_blocked)
         await self._registry.unconfirmed.check(self._redeliver)
         await self._unconfirmed.write()
@@ -166,7 +171,7 @@ class Directives:
             text = f"info may have {_MAX_INFO_BYTES} bytes, and data {self._limits.max_data} (the limit max_data)"
             raise RefusedError(text, ErrorCode.LIMIT_EXCEEDED)
         if options.expires:
-            _check_future(options.expires)
+            check_future(options.expires)
         offset, epoch = await position()
         if type(offset) is not int or not 0 <= offset < 1 << 53 or not isinstance(epoch, str):
             raise ValueError("since must be an offset and an epoch, as history() returns them")
@@ -189,12 +194,12 @@ class Directives:
 
     async def unsubscribe(self, name: str, user: User | None, client: str | None) -> None:
         directive = self._directive("unsubscribe", user, client, name)
-        await self._send(directive, self._subscription_table.remove if directive.user else self._registry.announce)
+        await self._kick(directive, self._subscription_table.remove if directive.user else self._registry.announce)
 
     async def disconnect(
         self, user: User | None, client: str | None, code: int, reason: str, keep: Collection[str]
     ) -> None:
-        if not _as_text(user) and not client:
+        if not user_text(user) and not client:
             raise ValueError("name the user or the client to disconnect")
         directive = self._directive("disconnect", user, client)
         if isinstance(keep, str):
@@ -206,58 +211,74 @@ class Directives:
         # A command that disconnects its own client, such as a logout, must return first, or its reply would be lost.
         targets = self._target_clients(directive)
         if any(_is_caller(target) for target in targets):
-            await self._announce_disconnect(directive)
-        else:
-            # Wait even if there are no targets yet, or the directive could close a connection that we admit later.
-            await self._send(directive, self._announce_disconnect)
-
-    async def _announce_disconnect(self, directive: Directive) -> None:
-        if directive.keep:
-            # Don't send a Disconnect: hubs running older releases would also close the connections in ``keep``.
             await self._registry.announce(directive)
         else:
-            user = directive.user or None
-            client = directive.client or None
-            await self._registry.announce(Disconnect(user, client, directive.code, directive.reason, directive.id))
+            # Wait even if there are no targets yet, or the directive could close a connection that we admit later.
+            await self._kick(directive, self._registry.announce)
 
     async def refresh(self, user: User | None, client: str | None, expires: float) -> None:
         directive = self._directive("refresh", user, client)
         if expires:
-            _check_future(expires)
+            check_future(expires)
         await self._send(msgspec.structs.replace(directive, expires=expires), self._registry.announce)
 
-    async def block(self, user: User, name: str | None, until: float | None) -> None:
-        until = time.time() + _DAY_SECONDS if until is None else until
-        _check_future(until)
-
-        async def store(directive: Directive) -> None:
-            ended = [
-                channel
-                for channel in self._subscription_table.of_user(directive.user)
-                if directive.channel in ("", channel)
-            ]
-            if not await self._blocks.put(directive, b"1", until):
-                text = f"there are {MAX_RECORDS} blocks already; let blocks end sooner"
-                raise RefusedError(text, ErrorCode.LIMIT_EXCEEDED)
-            await asyncio.gather(
-                *[
-                    self._subscription_table.remove(Directive(_FORGET, user=directive.user, channel=each))
-                    for each in ended
-                ]
-            )
-
-        await self._send(self._directive_for_user("block", user, name), store)
+    async def block(self, user: User, name: str | None, until: Moment | None) -> None:
+        await self._change_block(self._directive_for_user("block", user, name), checked_end(until))
 
     async def unblock(self, user: User, name: str | None) -> None:
-        await self._send(self._directive_for_user("unblock", user, name), self._blocks.remove)
+        await self._change_block(self._directive_for_user("unblock", user, name), LIFTED)
+
+    async def _change_block(self, directive: Directive, ends: int) -> None:
+        """Write a change to the database and to Redis. If one of them fails, write the other before raising."""
+        write_row = self._blocks.write_row(directive.user, directive.channel, ends)
+        writing = start_task(write_row, name="zzol-relay-hub-order")
+        try:
+            await asyncio.wait((writing,), timeout=_ROW_TIMEOUT_SECONDS)
+            error = writing.exception() if writing.done() else None
+            if isinstance(error, RefusedError | ValueError):
+                raise error
+            row = writing.result() if writing.done() and error is None else None
+            try:
+                await self._send_change(directive, ends, row)
+            except BrokerError:
+                await asyncio.wait((writing,))
+                if writing.exception() is None:
+                    self._take_row(writing.result())
+                raise
+            await writing
+        finally:
+            writing.cancel()
+
+    async def _send_change(self, directive: Directive, ends: int, row: Change | None) -> None:
+        async def block(directive: Directive) -> None:
+            stored = self._subscription_table.of_user(directive.user)
+            ended = [channel for channel in stored if directive.channel in ("", channel)]
+            await self._blocks.write_copy(directive, ends, row)
+            forget = [Directive(_FORGET, user=directive.user, channel=channel) for channel in ended]
+            await asyncio.gather(*map(self._subscription_table.remove, forget))
+
+        if ends == LIFTED:
+            await self._send(directive, functools.partial(self._blocks.write_copy, ends=ends, row=row))
+        else:
+            await self._kick(directive, block)
+
+    def _take_row(self, row: Change | None) -> None:
+        """Apply a change that Redis may never announce. Other hubs find it at their next read of the database."""
+        loop = self._running_loop()
+        if row is None or loop is None:
+            return
+        if asyncio.get_running_loop() is loop:
+            self._blocks.take([row])
+        else:
+            loop.call_soon_threadsafe(self._blocks.take, [row])
 
     def _directive_for_user(self, action: str, user: User, name: str | None) -> Directive:
-        if not _as_text(user):
+        if not user_text(user):
             raise ValueError("name a user")
         return self._directive(action, user, None, name)
 
     def _directive(self, action: str, user: User | None, client: str | None, name: str | None = None) -> Directive:
-        user = _as_text(user)
+        user = user_text(user)
         if not user and not client:
             raise ValueError("name a user or a client")
         if client and (not isinstance(client, str) or len(client) > _MAX_CLIENT_ID_LENGTH):
@@ -268,6 +289,30 @@ class Directives:
             # This raises for a channel that the hub does not serve.
             self._rooms.shard_of(channel)
         return Directive(action, id=secrets.token_hex(8), user=user, client=client or "", channel=channel)
+
+    async def _kick(self, directive: Directive, announce: Callable[[Directive], Awaitable[object]]) -> None:
+        """Send a directive that removes clients, and wait until every hub has confirmed that they are gone."""
+        if self._may_wait_for_caller(directive):
+            await self._send(directive, announce)
+            return
+        confirmations = self._registry.confirmations
+        hubs = await confirmations.confirming_hubs()
+        timeout = self._limits.kick_wait + _CONFIRMATION_MARGIN_SECONDS
+        deadline = time.monotonic() + timeout
+        await self._send(msgspec.structs.replace(directive, confirm=True), announce)
+        silent = await confirmations.wait(directive.id, hubs, deadline)
+        if silent:
+            names = ", ".join(sorted(hubs[hub] for hub in silent))
+            raise BrokerUnavailableError(
+                f"the {directive.action} was sent, but these hubs didn't confirm it within {timeout:g} s: {names}"
+            )
+
+    def _may_wait_for_caller(self, directive: Directive) -> bool:
+        """Return whether the caller is a callback of a client that the directive removes, or that is connecting."""
+        if current_command.get() is None:
+            return False
+        connecting = [client for client in tuple(self._clients.values()) if not client.connected]
+        return any(map(_is_caller, (*self._target_clients(directive), *connecting)))
 
     async def _send(self, directive: Directive, announce: Callable[[Directive], Awaitable[object]]) -> None:
         """Announce a directive, and wait briefly for this hub to execute it, so that later calls see its effect."""
@@ -307,7 +352,7 @@ class Directives:
             if directive.action == "disconnect" and directive.id in self._awaiting_echo:
                 # When the announcement arrives, it would also close the connections that we admit until then.
                 self._executed_early.append(directive.id)
-                self._execute(directive)
+                self._confirm_when_done(directive, self._execute(directive))
             return
         work = echo.result()
         connecting = self._subscriptions.connecting
@@ -358,6 +403,35 @@ class Directives:
         own = self._awaiting_echo.get(directive.id)
         if own is not None and not own.done():
             own.set_result(tasks)
+        self._confirm_when_done(directive, tasks)
+
+    def _confirm_when_done(self, directive: Directive, work: _Work) -> None:
+        async def confirm(removals: Collection[asyncio.Future[None]]) -> None:
+            if removals:
+                timeout = self._limits.command_timeout + self._limits.kick_wait
+                _, unfinished = await asyncio.wait(removals, timeout=timeout)
+                if unfinished:
+                    return
+            # The sender raises an error if the confirmation doesn't arrive.
+            with contextlib.suppress(BrokerError):
+                await self._registry.confirmations.confirm(directive.id, self._registry.hub_id)
+
+        if directive.confirm:
+            self._spawn(confirm(self._pending_removals(directive.channel, work)))
+
+    def _pending_removals(self, channel: str, work: _Work) -> list[asyncio.Future[None]]:
+        """Return what must finish before the kicked clients can receive no more events.
+
+        That excludes their queued subscribes, which may be slow: an earlier one has been withdrawn by now, and a later
+        one is meant to deliver events.
+        """
+        if not channel:
+            return list(work.values())
+        receiving = [client for client in work if channel in client.members or client in self._subscriptions.connecting]
+        return [self._queues[client][channel].removal or work[client] for client in receiving]
+
+    def _enforce_block(self, user: str, channel: str) -> None:
+        self._execute(Directive("block", user=user, channel=channel))
 
     def _execute(self, directive: Directive) -> _Work:
         """Execute a directive, and return the tasks that complete it. Ignore unknown actions from newer releases."""
@@ -365,6 +439,8 @@ class Directives:
         if directive.action == "unsubscribe":
             self._membership.invalidate_pending_joins(directive.channel, directive.user, directive.client)
         elif directive.action == "block":
+            if self._blocks.is_overruled(directive.user, directive.channel):
+                return {}
             for channel in self._subscription_table.of_user(directive.user):
                 self._end_if_blocked(directive.user, channel)
         elif directive.action == RECORD_ACTION:
@@ -390,6 +466,20 @@ class Directives:
         """End a stored subscription that predates a block, in case the hub that sent the block didn't remove it."""
         blocked_at = max(self._blocks.changed_at(user, channel), self._blocks.changed_at(user, ""))
         self._subscription_table.end(user, channel, stored_before=blocked_at)
+
+    def _forget_subscription(self, member: Member) -> None:
+        """End the user's stored subscription after ``Member.unsubscribe``, here at once and on other hubs soon."""
+
+        async def announce() -> None:
+            # If this fails, the next check writes this hub's tombstone.
+            with contextlib.suppress(BrokerError):
+                await self._subscription_table.remove(Directive(_FORGET, user=user, channel=member.channel))
+
+        user = member.client.user
+        stored_at = self._subscription_table.changed_at(user, member.channel)
+        if stored_at:
+            self._subscription_table.end(user, member.channel, stored_before=stored_at + 1)
+            self._spawn(announce())
 
     def _end_stored_subscription(self, client: Client, channel: str) -> None:
         """End the user's stored subscription after an unsubscribe that names only a client.
@@ -452,7 +542,9 @@ class Directives:
     def _enqueue_removal(self, client: Client, directive: Directive) -> asyncio.Task[None] | None:
         task = self._enqueue(client, directive)
         if task is not None:
-            self._queues[client][directive.channel].removed_at = time.time()
+            queue = self._queues[client][directive.channel]
+            queue.removed_at = time.time()
+            queue.removal = queue.removal or asyncio.get_running_loop().create_future()
         return task
 
     def _enqueue(self, client: Client, directive: Directive) -> asyncio.Task[None] | None:
@@ -488,8 +580,9 @@ class Directives:
                     await self._subscribe_with_retries(client, directive)
                 else:
                     await self._unsubscribe(client, directive)
+                    queues[channel].end_removal()
         finally:
-            del queues[channel]
+            queues.pop(channel).end_removal()
             if not queues:
                 del self._queues[client]
 
@@ -556,6 +649,8 @@ class Directives:
         finally:
             member = client.members.get(directive.channel, member)
             if member is not None:
+                # The directive has ended the stored subscription already, and a later one may have stored another.
+                member.on_removed = None
                 member.unsubscribe(_BLOCKED if directive.action == "block" else "")
         # Server-side subscriptions and blocks need no UnconfirmedRecord, because their tables are checked on reconnect.
         is_for_user = directive.action == "unsubscribe" and not directive.client
@@ -619,15 +714,6 @@ def _count_failing(queues: Mapping[str, _DirectiveQueue]) -> int:
     return sum(queue.wake_retry is not None for queue in queues.values())
 
 
-def _as_text(user: User | None) -> str:
-    """Convert a user ID to a string. There is no length limit, so that any user who can connect can be blocked."""
-    if user is None:
-        return ""
-    if isinstance(user, bool) or not isinstance(user, User):
-        raise ValueError(f"the user must be a string, a whole number or a UUID, not a {type(user).__name__}")
-    return user if isinstance(user, str) else str(user)
-
-
 def _users(client: Client) -> Collection[str]:
     """Return the user IDs that a client acts as. An anonymous client may have one per subscription token."""
     return (client.user,) if client.user else {member.user for member in client.members.values()}
@@ -647,8 +733,3 @@ def _forbid_publishing(client: Client, channel: str) -> None:
 def _without_publishing(rules: Rules) -> Rules:
     """Return a copy of the rules that forbids publishing. Cached, because validating rules is slow."""
     return dataclasses.replace(rules, publish="nobody")
-
-
-def _check_future(moment: float) -> None:
-    if isinstance(moment, bool) or not isinstance(moment, int | float) or not time.time() < moment <= _MAX_UNIX_TIME:
-        raise ValueError(f"{moment!r} is not a time in the future, in seconds (not milliseconds) since 1970")

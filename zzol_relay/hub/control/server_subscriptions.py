@@ -36,7 +36,7 @@ from zzol_relay.hub.redis.user_table import UserTable
 from zzol_relay.hub.rooms.rooms import Rooms
 from zzol_relay.hub.rooms.start import DIRECTIVE_FROM_START
 from zzol_relay.hub.rules import other_private_fields
-from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError, name_of
+from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError, name_of, try_again
 from zzol_relay.hub.wire.connection import Connection, Frames
 from zzol_relay.hub.wire.protocol import Reply, Request, as_json
 
@@ -104,6 +104,8 @@ class ServerSubscriptions:
         """The tasks that are joining a client to a room, and so may run the application's callbacks."""
         self.on_admitted: Callable[[Client], None] = lambda client: None
         """Called for each client as soon as directives can reach it."""
+        self.on_removed: Callable[[Member], None] | None = None
+        """Called when the application removes a member for good."""
         self._rooms = rooms
         self._rules = rooms.rules
         self._membership = membership
@@ -120,6 +122,8 @@ class ServerSubscriptions:
 
         ``send_reply`` is called with the fields to add to the ``connect`` reply.
         """
+        if not self._membership.blocks.are_known:
+            raise try_again("the hub has not read the blocks yet, from either the database or Redis; try again")
         if self._membership.blocks.get(grant.user, ""):
             client.close(CloseCode.FORCE_DISCONNECT, "blocked")
             return None
@@ -355,6 +359,7 @@ class ServerSubscriptions:
         member.by_server = True
         member.by_token = options.by_token
         member.server_grant = grant
+        member.on_removed = self.on_removed
         if options.by_directive:
             self._renewable.add(member)
         given: Reply = {}

@@ -3,7 +3,8 @@
 1. ``history`` reads a room's past entries. ``quiet_channels`` records ranges in which a room had no entries.
 2. ``registry`` writes a hub's heartbeat and members, using one ``member_table`` per shard.
 3. ``announcements`` carries joins, leaves and directives (control commands) between hubs. ``user_table`` stores
-   directives that have a lasting effect, such as blocks.
+   directives that have a lasting effect, such as blocks (``block_copies``). ``confirmations`` tells the sender
+   of a kick when every hub has executed it.
 4. ``member_sweeper`` removes the members of dead hubs.
 5. ``inbox`` routes a client's command to the hub that holds its connection.
 6. ``directory`` lets operators list hubs and their members.

@@ -108,6 +108,8 @@ class Directive(Struct, frozen=True, omit_defaults=True):
     change: TableChange | None = None
     from_start: bool = False
     """Whether the caller asked for offset 0 without an epoch. ``epoch`` is still set, for earlier releases."""
+    confirm: bool = False
+    """Whether the sender waits for each hub to confirm that it has executed the directive."""
 
 
 Announcement = PresenceChange | Disconnect | Directive

@@ -28,6 +28,7 @@ from zzol_relay.hub.redis.announcements import (
     Disconnect,
     announcement,
 )
+from zzol_relay.hub.redis.confirmations import Confirmations
 from zzol_relay.hub.redis.member_sweeper import MemberSweeper
 from zzol_relay.hub.redis.member_table import (
     MemberKey,
@@ -95,6 +96,8 @@ class HubReport(Struct, frozen=True):
     channels: int = 0
     uptime: int = 0
     version: str = ""
+    confirms: bool = False
+    """Whether the hub confirms kicks. Release 1.11 doesn't."""
 
 
 class HubRegistry:
@@ -106,19 +109,20 @@ class HubRegistry:
     def __init__(self, settings: Settings, *, announces: bool, silent: Collection[str] = ()) -> None:
         self.announces = announces
         self._silent = silent
-        self._prefix = settings.key_prefix
+        self.prefix = settings.key_prefix
         # Use separate connections: client queries must not delay the heartbeat, and announcements use blocking reads.
         self._writer = NodeClients(settings)
         self._reader = NodeClients(settings)
         self._news = AnnouncementReader(settings, block=0.2 if announces else 2.0)
         self._writes: NodeTasks[bool] = NodeTasks("zzol-relay-hub-write")
-        self._sweeper = MemberSweeper(self._prefix, self._writer)
-        self.blocks = UserTable(self._prefix, "blocks", self._run_at_main, evicts=False)
-        """The users that are blocked, in one channel or everywhere."""
-        self.subscriptions = UserTable(self._prefix, "subscriptions", self._run_at_main, evicts=True)
+        self._sweeper = MemberSweeper(self.prefix, self._writer)
+        self.blocks = UserTable(self.prefix, "blocks", self.run_at_main)
+        """The copies of blocks."""
+        self.subscriptions = UserTable(self.prefix, "subscriptions", self.run_at_main)
         """Server-side subscriptions created by directives."""
-        self.unconfirmed = UserTable(self._prefix, "unconfirmed", self._run_at_main, evicts=True)
+        self.unconfirmed = UserTable(self.prefix, "unconfirmed", self.run_at_main)
         """The directives that may not have reached their clients."""
+        self.confirmations = Confirmations(self.prefix, self.run_at_main)
         self.reset()
 
     def reset(self) -> None:
@@ -127,7 +131,7 @@ class HubRegistry:
         self._began_at = time.monotonic()
         self._unwatched_at = self._began_at
         self._members: dict[MemberKey, ClientInfo] = {}
-        self._main = MemberTable(main_table(self._prefix), self._hub, None, announces=False)
+        self._main = MemberTable(main_table(self.prefix), self._hub, None, announces=False)
         self._tables = {self._main.key: self._main}
         self._writing: set[str] = set()
         # This hub's layouts with the time it adopted each, and the layouts in which it announces joins and leaves.
@@ -139,6 +143,10 @@ class HubRegistry:
         # The layouts in which each stream's members are stored.
         self._layouts: dict[str, list[PresenceLayout]] = {}
         self._all_tables: list[str] = []
+
+    @property
+    def hub_id(self) -> str:
+        return self._hub
 
     def new_client_id(self, transport: str = _WEBSOCKET) -> str:
         """Return a new client ID. It includes the hub ID and any non-WebSocket transport, for operators to see."""
@@ -222,7 +230,7 @@ class HubRegistry:
             writes = [self._next_write(table, limit, report) for table in tables]
             reads: tuple[Command, ...] = ()
             if report and self._main in tables:
-                reads = (*read_hubs(self._main.key), read_layouts(self._prefix))
+                reads = (*read_hubs(self._main.key), read_layouts(self.prefix))
             replies = await self._writer.run(node, *[command for command, _ in writes], *reads)
             again = [table.written(reply) for table, reply in zip(tables, replies, strict=False)]
         finally:
@@ -262,7 +270,7 @@ class HubRegistry:
             return False
         self._layouts = layouts
         self._announcing = announcing
-        self._all_tables = [key for layout in sorted(used) for key in layout.tables(self._prefix)]
+        self._all_tables = [key for layout in sorted(used) for key in layout.tables(self.prefix)]
         self._empty_other_tables(used)
         self._add_missing_copies(now)
         return True
@@ -302,7 +310,7 @@ class HubRegistry:
     def _tables_to_write(self, channel: str) -> list[MemberTable]:
         found = []
         for layout in self._layouts.get(channel.partition(":")[0], ()):
-            key = layout.table(self._prefix, channel)
+            key = layout.table(self.prefix, channel)
             if key not in self._tables:
                 self._tables[key] = MemberTable(key, self._hub, layout, announces=self._announces_in(layout))
             found.append(self._tables[key])
@@ -312,7 +320,7 @@ class HubRegistry:
 
     def tables_of(self, channel: str) -> tuple[str, ...]:
         """Return the tables in which other hubs may store the channel's members."""
-        return tuple(layout.table(self._prefix, channel) for layout in self._layouts.get(channel.partition(":")[0], ()))
+        return tuple(layout.table(self.prefix, channel) for layout in self._layouts.get(channel.partition(":")[0], ()))
 
     async def remote_versions(self, tables: Sequence[str]) -> dict[tuple[str, str], bytes | None]:
         """Return the other hubs' write versions by (table, hub). An unchanged version means unchanged members."""
@@ -332,7 +340,7 @@ class HubRegistry:
         return found
 
     async def announce(self, directive: Disconnect | Directive) -> None:
-        await self._run_at_main(announcement(self._prefix, directive))
+        await self.run_at_main(announcement(self.prefix, directive))
 
     async def news(self, *, everywhere: bool) -> list[Announcement]:
         """Wait briefly for new announcements and return them.
@@ -353,7 +361,7 @@ class HubRegistry:
                 } | tables
         return await self._news.read(tables)
 
-    async def _run_at_main(self, *commands: Command) -> list[Any]:
+    async def run_at_main(self, *commands: Command) -> list[Any]:
         return await self._reader.run_at(self._main.key, *commands)
 
     async def _read(self, table: str, name: str) -> list[Any]:

@@ -9,10 +9,13 @@
 --       3 the mark of this change
 --       4 the mode, which determines the remaining arguments:
 --         'restore': 5 onward are records, each stored unless there is no space for it or the table has a newer one
---         'refuse' or 'evict' (what to do if the table is full): 5 key, 6 value, 7 expiry time, 8 directive
+--         'refuse' or 'evict' (what to do if the table is full): 5 key, 6 value, 7 expiry time, 8 directive,
+--           and optionally 9 the time of the change, if it was made elsewhere. The change still replaces any record,
+--           unless there is also 10. Then it is a copy, which leaves a newer record alone, and replaces a record of
+--           the same change only if that expires before this time.
 --
 -- A record is "<expiry in ms> <change time in microseconds> <key>\t<value>". An empty value is a tombstone.
--- Returns 0 if the change was refused because the table is full, otherwise 1.
+-- 'restore' returns 1. The other modes return the record that won, or 0 if the table is full and refused the change.
 
 -- include permissions.lua
 
@@ -78,8 +81,12 @@ end
 
 local key, value, ends = ARGV[5], ARGV[6], tonumber(ARGV[7])
 local old, before = redis.call('HGET', hash, key), redis.call('HGET', hash, '') or ''
+micros = tonumber(ARGV[9]) or micros
 if old then
   local old_ends, old_at = parse(old)
+  if ARGV[10] and (old_at > micros or (old_at == micros and old_ends >= tonumber(ARGV[10]))) then
+    return old
+  end
   micros = math.max(micros, old_at + 1)
   -- Keep a tombstone at least as long as the record it replaces, so that no hub can restore that record.
   ends = value == '' and math.max(ends, old_ends) or ends
@@ -100,4 +107,4 @@ else
 end
 redis.call('XADD', news, 'MAXLEN', '~', 20000, '*', 'order', ARGV[8],
   'table', ARGV[1], 'record', record, 'before', before, 'mark', mark)
-return 1
+return record

@@ -5,4 +5,5 @@
 3. ``positions`` reads a channel's current position within the application's transaction.
 4. ``consumer_types`` determines which event types are ignored by the consumer that maintains a snapshot's state.
 5. ``visits`` writes joins and leaves as recorded events.
+6. ``blocks`` stores blocks (bans).
 """

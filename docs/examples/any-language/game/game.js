@@ -85,7 +85,8 @@ async function apply(sql, { id, channel: room, type, data, sender }) {
     await sql(`INSERT INTO game_result (room, winner, taps) SELECT room, name, taps FROM game_player
       WHERE room = ? AND NOT kicked ORDER BY taps DESC, name LIMIT 1`, room);
   } else if (type === "kicked") {
-    const request = { method: "POST", headers: { "X-API-Key": env.ZZOL_API_KEY }, body: JSON.stringify({ ...data, channel: room }) };
+    const block = { ...data, channel: room, expire_at: Math.floor(Date.now() / 1000) + 24 * 3600 };
+    const request = { method: "POST", headers: { "X-API-Key": env.ZZOL_API_KEY }, body: JSON.stringify(block) };
     const { error } = await (await fetch(`${env.RELAY_URL ?? "http://127.0.0.1:8000"}/api/block_user`, request)).json();
     if (error) throw new Error(error.message);
   }

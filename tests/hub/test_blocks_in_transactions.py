@@ -1,0 +1,74 @@
+"""``relay.block`` and ``relay.unblock`` belong to the caller's transaction."""
+
+import uuid
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.orm import Session
+
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.directives import player
+from tests.support.outbox import column
+from tests.support.waiting import until
+from zzol_relay import ConfigurationError, RecordingError, UnknownStreamError
+from zzol_relay.hub import RefusedError
+from zzol_relay.hub.blocks import change, enforced
+
+BLOCKED = "SELECT user_id FROM zzol_relay_block WHERE ends_at IS NOT NULL ORDER BY user_id"
+
+
+@pytest.mark.parametrize("begin", ["session", "connection"])
+async def test_a_commit_reaches_the_hub_without_waiting_for_its_next_read(
+    engine, relay_tables, make_relay, serve, monkeypatch, begin
+):
+    monkeypatch.setattr(enforced, "READ_INTERVAL_SECONDS", 600)
+    served = await serve(relay=make_relay(engine, start=False))
+    relay = make_relay(engine, worker=False)
+    eve = await player(served, "eve", channels=["room:A"])
+    with Session(engine) as session, session.begin() if begin == "session" else relay.begin(engine) as transaction:
+        target = session if begin == "session" else transaction
+        relay.block(target, "eve")
+        relay.record(target, "room:A", "t", "you are out")
+    assert (await eve.closed(), eve.data) == (3503, ["you are out"])
+    with relay.begin(engine) as connection:
+        relay.unblock(connection, "eve")
+    await until(lambda: not served.hub._blocks.get("eve", ""))
+    await served.relay.__aexit__()
+
+
+def test_a_rollback_undoes_a_block_and_a_refusal_leaves_the_session_usable(engine, relay_tables, producer, monkeypatch):
+    monkeypatch.setattr(change, "MAX_BLOCKS", 2)
+    with Session(engine) as session:
+        producer.block(session, "undone")
+        session.rollback()
+        producer.block(session, 42, "room:A", until=datetime.now(UTC) + timedelta(hours=1))
+        for error, arguments, options in [
+            (ValueError, [""], {}),
+            (ValueError, [True], {}),
+            (ValueError, ["eve", "A"], {}),
+            (ValueError, ["eve"], {"until": 600}),
+            (ConfigurationError, ["eve"], {"until": datetime(2200, 1, 1)}),
+            (UnknownStreamError, ["eve", "rom:A"], {}),
+        ]:
+            with pytest.raises(error):
+                producer.block(session, *arguments, **options)
+        producer.block(session, uuid.UUID(int=0))
+        with pytest.raises(RefusedError, match="blocks already"):
+            producer.block(session, "one too many")
+        session.commit()
+    assert column(engine, BLOCKED) == [str(uuid.UUID(int=0)).encode(), b"42"]
+    with engine.begin() as connection, pytest.raises(RecordingError):
+        producer.block(connection, "eve")
+
+
+@ON_ONE_DATABASE
+async def test_with_an_async_session(engine, relay_tables, make_relay):
+    async_engine = create_async_engine(engine.url.set(drivername="mysql+asyncmy"))
+    relay = make_relay(async_engine, start=False)
+    async with async_sessionmaker(async_engine).begin() as session:
+        await relay.ablock(session, "o'neil\\", "room:방")
+        await relay.ablock(session, "joe")
+        await relay.aunblock(session, "joe")
+    await async_engine.dispose()
+    assert column(engine, BLOCKED) == [b"o'neil\\"]

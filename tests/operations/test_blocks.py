@@ -1,0 +1,71 @@
+"""Operators list, add and lift blocks, and are warned before the limit."""
+
+import html
+import json
+import re
+
+import pytest
+
+from tests.support.cli import run_cli
+from tests.support.dashboard import PASSWORD, READONLY
+from tests.support.databases import ON_ONE_DATABASE
+from zzol_relay.app.internals import process_of
+from zzol_relay.hub.blocks import change
+from zzol_relay.operations.diagnosis import blocks as diagnosis
+
+pytestmark = ON_ONE_DATABASE
+
+
+def audit(relay):
+    return [(each.actor, each.action, each.detail["user"]) for each in process_of(relay).tools.audit.page()][::-1]
+
+
+def test_on_the_command_line(relay_tables, producer, child_env):
+    def run(*arguments):
+        return run_cli("blocks", *arguments, **{f"ZZOL_{name}": url for name, url in child_env.items()})
+
+    assert run("add", "eve", "--by", "ann").out == "blocked\n"
+    assert run("add", "joe", "--channel", "room:A", "--for", "2h", "--by", "ann").code == 0
+    listed = json.loads(run("list", "--json").out)
+    assert [(each["user"], each["channel"], bool(each["until"])) for each in listed] == [
+        ("joe", "room:A", True),
+        ("eve", None, False),
+    ]
+    assert [line.split("\t")[0] for line in run("list", "--user", "eve").out.splitlines()] == ["user", "eve"]
+    assert [run("lift", "joe", "--by", "bob").code, run("lift", "eve", "--by", "bob").code] == [1, 0]
+    assert [run("add", "").code, run("add", "eve", "--channel", "A").code] == [2, 2]
+    assert audit(producer) == [
+        ("ann", "block", "eve"),
+        ("ann", "block", "joe"),
+        ("bob", "unblock", "joe"),
+        ("bob", "unblock", "eve"),
+    ]
+
+
+def test_in_the_dashboard(relay_tables, producer, admin, visit):
+    user = '<b>"eve"\n'
+    assert admin.post("/blocks/add", {"user": user, "channel": "room:A", "duration": "1 day"}).status == 303
+    for wrong in ({"user": ""}, {"channel": "A"}, {"duration": "soon"}):
+        assert admin.post("/blocks/add", {"user": "joe", "duration": "Until lifted", **wrong}).status == 400
+    page = admin.get("/blocks").text
+    assert "&lt;b&gt;" in page
+    assert "<b>" not in page
+    assert "This user is not blocked" in admin.get("/blocks?user=joe").text
+
+    form = {name: html.unescape(value) for name, value in re.findall(r'"hidden" name="(\w+)" value="(.*?)"', page)}
+    reader = visit(password=PASSWORD, readonly_password=READONLY)
+    reader.log_in(READONLY)
+    assert "/blocks/lift" not in reader.get("/blocks").text
+    assert reader.post("/blocks/lift", form).status == 403
+    assert admin.post("/blocks/lift", form).status == 303
+    assert "Nobody is blocked" in admin.get("/blocks").text
+    assert audit(producer) == [("ann (dashboard)", "block", user), ("ann (dashboard)", "unblock", user)]
+
+
+@pytest.mark.parametrize(("count", "levels"), [(3, []), (4, ["warning"]), (5, ["critical"])])
+def test_a_finding_precedes_the_limit(relay_tables, producer, monkeypatch, count, levels):
+    for module in (change, diagnosis):
+        monkeypatch.setattr(module, "MAX_BLOCKS", 5)
+    for number in range(count):
+        process_of(producer).tools.blocks.add(str(number), None, None)
+    assert [each.level for each in producer.diagnose() if each.name == "block-limit"] == levels

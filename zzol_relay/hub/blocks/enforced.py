@@ -1,0 +1,173 @@
+"""The blocks that one hub enforces: the database's rows and their copies in Redis, both held in memory."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Sequence
+
+from zzol_relay.base.background.tasks import wait_for_event
+from zzol_relay.base.background.thread_pool import ThreadPool
+from zzol_relay.base.batches import batched
+from zzol_relay.base.log import get_logger
+from zzol_relay.hub.blocks.change import Change, end_of_copy, now_ms, too_many_blocks
+from zzol_relay.hub.redis.announcements import Directive
+from zzol_relay.hub.redis.block_copies import change_of, write_copy
+from zzol_relay.hub.redis.registry import HubRegistry
+from zzol_relay.hub.sql.blocks import BlockStore
+
+_log = get_logger("zzol_relay.hub")
+
+READ_INTERVAL_SECONDS = 1.0
+_STARTUP_TIMEOUT_SECONDS = 2.0
+"""How long a starting hub waits for the rows. If they take longer, clients retry until the read has ended."""
+_ACCESS_RETRY_SECONDS = 30.0
+"""How long to wait after a missing grant. Each denied statement makes the relay reopen its connections."""
+_PURGE_INTERVAL_SECONDS = 600.0
+_ROWS_PER_TURN = 500
+"""How many rows to apply before letting other tasks run."""
+
+
+class EnforcedBlocks:
+    """Answers whether a user is blocked, without I/O. Only ``write_row`` and ``write_copy`` may run on another loop."""
+
+    def __init__(self, store: BlockStore, registry: HubRegistry) -> None:
+        self.on_block: Callable[[str, str], None] = lambda user, channel: None
+        """Called with the user and the channel when a row brings a block that the hub didn't know."""
+        self._store = store
+        self._registry = registry
+        self._copies = registry.blocks
+        self._rows: dict[tuple[str, str], Change] = {}
+        self._revision = 0
+        self._has_warned = False
+        self._purged_at = time.monotonic()
+        self._first_expiry = math.inf
+        self._reader = ThreadPool("blocks")
+        self._writers = ThreadPool("blocks", 2)
+        self.reset()
+
+    @property
+    def are_known(self) -> bool:
+        """Whether the hub has read the rows since it started, or has failed to but has read the copies."""
+        return self._has_rows or (self._has_tried.is_set() and self._copies.is_loaded)
+
+    def get(self, user: str, channel: str) -> bool:
+        """Return whether the user is blocked in exactly this channel, or everywhere if the channel is empty."""
+        row = self._rows.get((user, channel))
+        if row is None:
+            return bool(self._copies.get(user, channel))
+        return self._newest(row).is_active
+
+    def changed_at(self, user: str, channel: str) -> int:
+        """Return when the user was blocked, in microseconds, or 0 if there is no such block."""
+        row = self._rows.get((user, channel))
+        if row is None:
+            return self._copies.changed_at(user, channel)
+        newest = self._newest(row)
+        return newest.at if newest.is_active else 0
+
+    def is_overruled(self, user: str, channel: str) -> bool:
+        """Return whether a row that is newer than the copy has ended the block."""
+        row = self._rows.get((user, channel))
+        copy = self._copies.record(user, channel)
+        return row is not None and copy is not None and row.at > copy.at and not row.is_active
+
+    def _newest(self, row: Change) -> Change:
+        copy = self._copies.record(row.user, row.channel)
+        return change_of(row.key, copy) if copy is not None and copy.at > row.at else row
+
+    # Reading the rows
+
+    def reset(self) -> None:
+        """Prepare for a start. The blocks in memory may be out of date by now."""
+        self._has_rows = False
+        self._copies.is_loaded = False
+        self._has_tried = asyncio.Event()
+        self._retry_at = 0.0
+        self._started_at = time.monotonic()
+
+    async def wait_for_first_read(self) -> None:
+        await wait_for_event(self._has_tried, self._started_at + _STARTUP_TIMEOUT_SECONDS - time.monotonic())
+
+    async def follow(self) -> None:
+        """Read the changed rows: at once on the first call, and after ``READ_INTERVAL_SECONDS`` on later ones."""
+        if self._has_tried.is_set():
+            await asyncio.sleep(max(READ_INTERVAL_SECONDS, self._retry_at - time.monotonic()))
+        self._purge()
+        try:
+            await self._read()
+        except Exception as error:
+            if not self._is_lack_of_access(error):
+                raise
+            self._retry_at = time.monotonic() + _ACCESS_RETRY_SECONDS
+        finally:
+            self._has_tried.set()
+
+    async def _read(self) -> None:
+        new = await self._reader.run(self._store.read_new, self._revision)
+        for some in batched(new.changes, _ROWS_PER_TURN):
+            self.take(some)
+            await asyncio.sleep(0)
+        self._revision = new.revision
+        self._has_rows = True
+        self._has_tried.set()
+        if new.unnumbered:
+            await self._reader.run(self._store.number, new.unnumbered)
+
+    def take(self, rows: Sequence[Change]) -> None:
+        for row in rows:
+            known = self._rows.get(row.key)
+            if known is not None and known.at > row.at:
+                continue
+            was_blocked = self.get(row.user, row.channel)
+            self._rows[row.key] = row
+            self._first_expiry = min(self._first_expiry, _expiry(row))
+            if not was_blocked and self.get(row.user, row.channel):
+                self.on_block(row.user, row.channel)
+
+    def _purge(self) -> None:
+        now = now_ms()
+        if now < self._first_expiry or time.monotonic() - self._purged_at <= _PURGE_INTERVAL_SECONDS:
+            return
+        self._purged_at = time.monotonic()
+        self._rows = {key: row for key, row in self._rows.items() if _expiry(row) > now}
+        self._first_expiry = min(map(_expiry, self._rows.values()), default=math.inf)
+
+    # Writing
+
+    async def write_row(self, user: str, channel: str, ends: int) -> Change | None:
+        """Store a change in the database. Return None if the table or a grant is missing, as after an upgrade."""
+        try:
+            return await self._writers.run(self._store.write, user, channel, ends)
+        except Exception as error:
+            if not self._is_lack_of_access(error):
+                raise
+            return None
+
+    async def write_copy(self, directive: Directive, ends: int, row: Change | None) -> None:
+        """Store a change in Redis, and announce it. ``row`` is None if the database doesn't have the change."""
+        change = row or self._change_without_row(directive.user, directive.channel, ends)
+        command = write_copy(self._registry.prefix, change, directive, has_row=row is not None)
+        (stored,) = await self._registry.run_at_main(command)
+        if not stored:
+            raise too_many_blocks()
+
+    def _change_without_row(self, user: str, channel: str, ends: int) -> Change:
+        at = time.time_ns() // 1000
+        if known := self._rows.get((user, channel)):
+            # The database's clock may be ahead of ours.
+            at = max(at, known.at + 1)
+        return Change(user, channel, ends, at, kept_until=end_of_copy(ends))
+
+    def _is_lack_of_access(self, error: Exception) -> bool:
+        """Return whether the table or a grant is missing, and log that the first time."""
+        lack = self._store.lack_of_access(error)
+        if lack is not None and not self._has_warned:
+            self._has_warned = True
+            _log.warning("this hub can't use the blocks in the database, so it relies on Redis", extra={"error": lack})
+        return lack is not None
+
+
+def _expiry(row: Change) -> int:
+    return max(row.ends, row.kept_until)

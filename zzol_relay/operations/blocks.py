@@ -1,0 +1,51 @@
+"""Lets an operator list, add and lift blocks."""
+
+from __future__ import annotations
+
+import dataclasses
+from datetime import UTC, datetime
+
+from zzol_relay.base.config.parsing.times import Moment
+from zzol_relay.dead_letters.api import process_user
+from zzol_relay.hub.blocks.change import FOREVER, LIFTED, Change, checked_end, checked_key
+from zzol_relay.hub.sql.blocks import BlockStore
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Block:
+    """An active block. ``channel`` is None if it applies everywhere, and ``until`` if it lasts until it is lifted."""
+
+    user: str
+    channel: str | None
+    since: datetime
+    until: datetime | None
+
+
+class Blocks:
+    """Changes go to the database, with an audit entry. Hubs find them there, so they work while Redis is down."""
+
+    def __init__(self, store: BlockStore) -> None:
+        self._store = store
+        self.count = store.count
+
+    def page(self, user: str | None = None, first: int = 0, count: int = 50) -> tuple[int, list[Block]]:
+        """Return the number of active blocks, of one user or of all, and a page of them, newest first."""
+        total, changes = self._store.page(user, first, count)
+        return total, [_block(change) for change in changes]
+
+    def add(self, user: str, channel: str | None, until: Moment | None, *, actor: str | None = None) -> None:
+        """Block a user. Raises ``ValueError`` for an invalid argument, and ``RefusedError`` at the limit."""
+        self._store.write_as(actor or process_user(), *checked_key(user, channel), checked_end(until))
+
+    def lift(self, user: str, channel: str | None, *, actor: str | None = None) -> bool:
+        """Lift a block, and return whether the database had it. Raises ``ValueError`` for an invalid argument."""
+        return self._store.write_as(actor or process_user(), *checked_key(user, channel), LIFTED)
+
+
+def _block(change: Change) -> Block:
+    return Block(
+        user=change.user,
+        channel=change.channel or None,
+        since=datetime.fromtimestamp(change.at / 1e6, UTC),
+        until=None if change.ends == FOREVER else datetime.fromtimestamp(change.ends / 1000, UTC),
+    )
