@@ -112,7 +112,7 @@ def test_idle_processes_send_few_statements(engine, make_relay, monkeypatch):
     assert all(polling[name] >= 1 / paces[name] for name in paces), polling
     assert all(standing_by[name] >= 1 / paces[name] for name in ("poller-lease", "pauses", "heartbeat")), standing_by
     # The margins are for what is in no round: new connections, the search for neighbours, and the hub of ``serve``.
-    assert sum(polling.values()) + 1.2 <= 20, polling
+    assert sum(polling.values()) + 2.2 <= 21, polling
     assert sum(standing_by.values()) + 0.6 <= 5, standing_by
 
 
