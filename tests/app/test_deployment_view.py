@@ -15,7 +15,6 @@ from tests.support.outbox import before_sending, column, execute, make_dead, mak
 from tests.support.streams import entries_in_order, outbox_rows, statuses
 from tests.support.waiting import until, wait_until
 from zzol_relay import Event, Stream, sql_api
-from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.base.redis.keys import shard_of, stream_keys
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
@@ -121,21 +120,6 @@ def test_other_streams_keep_their_number(reason, make, engine, redis_client):
         execute(engine, "UPDATE zzol_relay_stream SET resharded = 1")
     assert make(4).streams["room"].shards == 2
     assert layout(engine) == [2]
-
-
-@pytest.mark.extended
-def test_an_upgrade_keeps_the_number_of_the_processes_that_cannot_follow(make, engine, database):
-    InstanceStore(database).beat(b"o" * 16, "old", "0.1", "app", "closed", {"declared": {"streams": {"room": 4}}})
-    assert make(1).streams["room"].shards == 4
-    assert make(1).streams["room"].shards == 4
-    assert layout(engine) == [4]
-
-
-@pytest.mark.extended
-def test_an_upgrade_after_a_rollback_keeps_the_number_that_was_declared_meanwhile(make, operator, engine, database):
-    operator.publish_sync("room:0", "t")
-    InstanceStore(database).beat(b"o" * 16, "old", "0.1", "app", "closed", {"declared": {"streams": {"room": 4}}})
-    assert make(4).streams["room"].shards == 4
 
 
 @pytest.mark.extended

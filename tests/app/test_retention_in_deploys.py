@@ -189,7 +189,7 @@ def left_by(redis_client):
 
 def test_a_stream_with_groups_is_trimmed_only_behind_a_group(start, left_by, engine, redis_client):
     app = start(GROUPS)
-    bookmark = "INSERT INTO zzol_inbox_checkpoint VALUES ('node', :channel, 150000000, UTC_TIMESTAMP())"
+    bookmark = "INSERT INTO zzol_inbox_checkpoint VALUES ('node', :channel, 150000000, UTC_TIMESTAMP(), NULL, NULL)"
     execute(engine, bookmark, channel=f"bookmark/{KEY}")
     assert left_by(app) == 200
     execute(engine, "DELETE FROM zzol_inbox_checkpoint")

@@ -218,7 +218,9 @@ def test_the_manual_removes_only_channels_that_have_ended(producer, worker, engi
         record(producer, engine, key, 2)
     worker.run_once()
     execute(engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 2 DAY WHERE channel <> 'room:recent'")
-    execute(engine, "INSERT INTO zzol_inbox_checkpoint VALUES ('mail', 'room:remembered', 2, UTC_TIMESTAMP())")
+    execute(
+        engine, "INSERT INTO zzol_inbox_checkpoint VALUES ('mail', 'room:remembered', 2, UTC_TIMESTAMP(), NULL, NULL)"
+    )
     assert worker.cleanup() == 6
     with removing_channels(engine) as (connection, find, remove):
         found = [row[:2] for row in connection.exec_driver_sql(find, ("",)) if not row.in_use]

@@ -86,7 +86,7 @@ def test_channels_that_share_a_checkpoint_stop_no_other(env, engine, make_shop, 
 def test_the_search_for_an_aggregate_in_all_streams_ends(env, engine, producer):
     convert_all_tables(engine)
     record_in_turns(producer, engine, 2)
-    assert [each.channel for each in producer.events.of_aggregate("room:bob")] == ["room:bob"] * 2
+    assert [each.channel for each in producer.events.of_channel("room:bob")] == ["room:bob"] * 2
 
 
 def test_check_names_the_columns_and_their_repair(env, engine, producer, worker, redis_client):
