@@ -31,10 +31,16 @@ class World:
         self.query_takes = 0.0
         self.poll_ends = math.inf
         self.lease = SimpleNamespace(held=True)
-        self.holds = SimpleNamespace(shared=tuple, all_paused=False, may_have_shared=False)
+        self.holds = SimpleNamespace(shared=tuple, all_paused=False, may_have_shared=False, broken={})
         monkeypatch.setattr(waker, "time", SimpleNamespace(monotonic=lambda: self.now))
         monkeypatch.setattr(waker, "threading", SimpleNamespace(Event=lambda: Flag(self)))
-        monkeypatch.setattr(waker, "WakeQuery", lambda *_: SimpleNamespace(due=self.due, close=lambda: None))
+        self.has_procedures = True
+        self.looks = 0
+        self.hints = SimpleNamespace(is_available=True, wait=self.wait_for_hint)
+        self.sends_hints = True
+        query = SimpleNamespace(due=self.due, is_quiet=self.is_quiet, close=lambda: None)
+        monkeypatch.setattr(waker, "WakeQuery", lambda *_: query)
+        monkeypatch.setattr(waker, "HintReader", lambda *_: self.hints)
         monkeypatch.setattr(waker, "BinlogReader", lambda _: SimpleNamespace(read=lambda: "no", close=lambda: None))
         self.waker = waker.Waker(
             database=mock.Mock(is_sqlite=False),
@@ -50,6 +56,13 @@ class World:
         self.asked.append(self.now)
         self.now += self.query_takes
         return any(at <= self.now for at in self.commits), self.scheduled_is_due
+
+    def is_quiet(self, holds):
+        self.looks += 1
+        return not self.has_procedures and all(at > self.now for at in self.commits)
+
+    def wait_for_hint(self, seconds):
+        self.now = min([self.now + seconds, *(self.commits if self.sends_hints else ())])
 
     def wake(self, job):
         self.woken.append(self.now)
@@ -102,7 +115,29 @@ def world(monkeypatch):
     return World(monkeypatch, Settings())
 
 
-def test_without_events_it_asks_forty_times_a_second(world):
+@pytest.mark.parametrize(("sends_hints", "delay"), [(True, 0.0), (False, 0.4)])
+def test_a_resting_waker_looks_twice_a_second_and_wakes_at_a_hint(world, sends_hints, delay):
+    world.has_procedures = False
+    world.sends_hints = sends_hints
+    assert (world.run(10), world.looks, world.waker.is_resting()) == (0, 20, True)
+    world.commits = [10.1]
+    assert world.run(1) > 0
+    assert (world.delays, world.waker.is_resting()) == ([pytest.approx(delay)], False)
+    world.run(2)
+    assert (world.run(10), world.waker.is_resting()) == (0, True)
+
+
+@pytest.mark.parametrize("cause", ["no hints", "broken shard", "fixed interval", "binary log"])
+def test_it_does_not_rest(monkeypatch, cause):
+    settings = {"fixed interval": Settings(wake_interval=0.025), "binary log": Settings(wake="binlog")}
+    world = World(monkeypatch, settings.get(cause, Settings()))
+    world.has_procedures = False
+    world.hints.is_available = cause != "no hints"
+    world.holds.broken = {"key": "error"} if cause == "broken shard" else {}
+    assert (world.run(10), world.waker.is_resting()) == (400, False)
+
+
+def test_with_procedures_but_without_events_it_asks_forty_times_a_second(world):
     assert world.run(10) == 400
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -11,7 +11,9 @@ from zzol_relay.cli.context import Json, open_relay, options_of
 from zzol_relay.cli.output import print_json, print_table
 from zzol_relay.cli.pause import Actor
 from zzol_relay.dead_letters.api import process_user
-from zzol_relay.operations.recurring import ListedSchedule
+
+if TYPE_CHECKING:
+    from zzol_relay.operations.recurring import ListedSchedule
 
 app = typer.Typer(help="List and retire recurring events.", no_args_is_help=True, rich_markup_mode=None)
 

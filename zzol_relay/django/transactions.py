@@ -216,8 +216,7 @@ class _TransactionTracker:
 
     def _report(self, *, outer: bool) -> None:
         for recorded in self.recorded.values():
-            if recorded.events:
-                recorded.on_commit(recorded.events, outer)
+            recorded.report_commit(recorded.events, outer=outer)
         for callback, items in self.callbacks.items():
             callback(list(items))
         for deferred in self._deferred:

@@ -7,9 +7,12 @@ share one transaction, and all of its events must be kept in a single order.
 from __future__ import annotations
 
 import dataclasses
+import math
+import time
 import uuid
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
+from datetime import datetime, timedelta
 
 from sqlalchemy import Connection, event
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
@@ -28,6 +31,8 @@ from zzol_relay.outbox.sql.staging import StagingStore
 from zzol_relay.outbox.sql.writer import OutboxWriter
 from zzol_relay.outbox.unnumbered import assign_sequence, unnumbered
 
+_HINT_WITHIN_SECONDS = 1.0
+"""A resting waker finds an event that is due later than this in time, without a hint."""
 _RECORDED = "zzol_relay_recorded"
 _LISTENS = "zzol_relay_listens"
 _READ_ONLY = "zzol_relay_read_only"
@@ -60,6 +65,8 @@ class OpenTransaction:
 
     The second argument is true if the Session joined an outer transaction that is still open.
     """
+    hint: Callable[[], None]
+    """Called after a commit that leaves the poller work that its next look would find too late."""
     discard: Callable[[], object]
     """Closes the connection so that it can't be reused."""
     not_migrated: Callable[[], SchemaError]
@@ -78,6 +85,8 @@ class OpenTransaction:
     """The events of each multi-row INSERT. Only the first of each has its row ID until ``drop_rolled_back`` runs."""
     _events_valid_at: object | None = None
     """While this is the connection's last command, all of ``events`` still have their rows."""
+    _first_due: float = math.inf
+    """The Unix time at which the first scheduled event, or row for the poller, is due."""
     _checked: int = 0
     """How many of ``events`` were checked before a raw commit. The next raw commit needn't check them again."""
 
@@ -169,8 +178,23 @@ class OpenTransaction:
         if not self.events:
             self._events_valid_at = self.pending.last_command
         self.loop_locks.before_lock({row.event.channel for row in rows if row.event.ordered})
-        self._shared_inserts += self.writer.insert(connection, rows, leased=self.will_publish())
+        leased = self.will_publish()
+        self._shared_inserts += self.writer.insert(connection, rows, leased=leased)
         self.events += rows
+        if not leased:
+            self._first_due = 0.0
+
+    def note_due(self, at: datetime | timedelta) -> None:
+        """Note that the transaction has scheduled an event for this time, or with this delay."""
+        due = time.time() + at.total_seconds() if isinstance(at, timedelta) else at.timestamp()
+        self._first_due = min(self._first_due, due)
+
+    def report_commit(self, events: list[OutgoingEvent], *, outer: bool) -> None:
+        """Pass on the committed events. ``outer`` is true if an outer transaction is still open."""
+        if not outer and self._first_due < time.time() + _HINT_WITHIN_SECONDS:
+            self.hint()
+        if events:
+            self.on_commit(events, outer)
 
     def refuse_position(self, channel: str) -> None:
         """Raise ``RecordingError`` if the channel has an event that its position doesn't include yet."""
@@ -252,8 +276,8 @@ class OpenTransaction:
         self.pending.disown()
         events = self.events
         self.events = []
-        if committed and events:
-            self.on_commit(events, False)
+        if committed:
+            self.report_commit(events, outer=False)
         if committed and self.after_commit is not None:
             self.after_commit()
 
@@ -269,8 +293,8 @@ class OpenTransaction:
             # We won't be told whether the outer transaction commits, so leave the events to the poller.
             self.events = []
             self._checked = 0
-        if committed and events:
-            self.on_commit(events, True)
+        if committed:
+            self.report_commit(events, outer=True)
 
 
 def recorded_on(connection: Connection) -> dict[object, OpenTransaction]:

@@ -5,6 +5,10 @@ The waker only reduces latency. If it fails, the regular poll finds the same row
 It checks for due rows with a cheap *wake query*. By default, the query interval adapts to the traffic: it is 1/50 of
 the time since the last such event, within limits. That gives 1.5 ms for the first 75 ms, 10 ms after half a second, and
 ``wake_interval`` from 1.25 s onward.
+
+While nothing is due or about to be, the waker *rests*: it only looks ahead twice a second, and whenever a commit sends
+it a hint through Redis. The regular polls then rest too. It never rests while Redis is unavailable, or beside writers
+that can't send hints, which are the stored procedures and release 1.11.
 """
 
 from __future__ import annotations
@@ -27,6 +31,7 @@ from zzol_relay.base.telemetry import BinlogChanged, Observer
 from zzol_relay.base.untraced import untraced
 from zzol_relay.outbox.holds import Holds
 from zzol_relay.outbox.poller_lease import PollerLease
+from zzol_relay.outbox.redis.hints import HintReader
 from zzol_relay.outbox.sql.binlog import BinlogReader
 from zzol_relay.outbox.sql.wake_query import WakeQuery
 
@@ -40,6 +45,9 @@ _MAX_THROTTLE_SECONDS = 1.0
 _MIN_INTERVAL_SECONDS = 0.0015
 _INTERVAL_PER_IDLE_SECOND = 1 / 50
 """How much the query interval grows per idle second, up to ``wake_interval``."""
+_LOOK_INTERVAL_SECONDS = 0.5
+_ALERT_SECONDS = 1.25
+"""How long the waker stays alert after it has found work, or a reason not to rest."""
 _BINLOG_POLL_DELAYS_SECONDS = (0.004, 0.004, 0.008)
 """Delays between wake queries after a binlog match. Several are needed, as a commit is logged before it is visible."""
 
@@ -64,6 +72,9 @@ class Waker:
     ) -> None:
         """Create a waker. When the query finds due rows, it calls ``on_rows`` before waking the poller."""
         self._query = WakeQuery(database)
+        self._hints = HintReader(settings, _LOOK_INTERVAL_SECONDS)
+        self._alert_until = 0.0
+        self._rests_until = 0.0
         self._holds = holds
         self._settings = settings
         self._observe = observe
@@ -90,6 +101,10 @@ class Waker:
                 self._binlog = BinlogReader(database)
                 self.loops["binlog"] = self._read_binlog
 
+    def is_resting(self) -> bool:
+        """Return whether the waker has just seen that the regular polls would find nothing."""
+        return time.monotonic() < self._rests_until
+
     def start(self, supervisor: Supervisor) -> None:
         for loop in self.loops:
             thread = supervisor.new_thread(
@@ -106,6 +121,7 @@ class Waker:
         self._stopping.set()
         self._binlog_signal.set()
         self._has_polled.set()
+        self._hints.close()
         for thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))
 
@@ -123,6 +139,8 @@ class Waker:
             try:
                 self.loops[loop]()
             except Exception as error:
+                if self._stopping.is_set():
+                    break
                 self._stopping.wait(health.failed(error))
                 continue
             if health.failures or started - reported >= self._settings.heartbeat_interval:
@@ -132,11 +150,14 @@ class Waker:
             self._set_connected(False)
         else:
             self._query.close()
+            self._hints.close()
 
     def _probe(self) -> None:
         if not self._lease.held:
             self._query.close()
             self._stopping.wait(_STANDBY_CHECK_SECONDS)
+            return
+        if self._rest():
             return
         self._has_polled.clear()
         started = time.monotonic()
@@ -151,10 +172,30 @@ class Waker:
             self._wake("poller")
         if scheduled:
             self._wake("scheduled")
+        if rows or scheduled:
+            self._alert_until = started + _ALERT_SECONDS
         if self._is_adaptive and not self._connected:
             self._wait_adaptively(throttle, has_found_work=rows or scheduled)
         else:
             self._wait_for_signal(throttle, started)
+
+    def _rest(self) -> bool:
+        """Look ahead, and wait for a hint or the next look if all is quiet. Return False to run the wake query."""
+        now = time.monotonic()
+        # An operator who has chosen an interval or the binary log gets just that.
+        if now < self._alert_until or not self._is_adaptive or "binlog" in self.loops:
+            return False
+        with untraced():
+            is_quiet = (
+                self._hints.is_available and not self._holds.broken and self._query.is_quiet(self._holds.shared())
+            )
+        if not is_quiet:
+            self._rests_until = 0.0
+            self._alert_until = now + _ALERT_SECONDS
+            return False
+        self._rests_until = now + 2 * _LOOK_INTERVAL_SECONDS
+        self._hints.wait(min(_LOOK_INTERVAL_SECONDS, self._settings.poll_interval))
+        return True
 
     def _wait_adaptively(self, throttle: float, *, has_found_work: bool) -> None:
         answered = time.monotonic()

@@ -34,16 +34,21 @@ _log = get_logger("zzol_relay.scheduler")
 _RETRY_DELAY_SECONDS = 0.5
 _MAX_RETRY_DELAY_SECONDS = 30.0
 _EXIT_TIMEOUT_SECONDS = 5.0
+_MAX_SKIPPED_RUNS = 9
 _EXECUTOR = "zzol_relay"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Job:
-    """A job that runs at startup, and again ``interval`` seconds after each run ends."""
+    """A job that runs at startup, and again ``interval`` seconds after each run ends.
+
+    While ``may_rest()`` is true, only every tenth of these runs takes place. A job that is woken always runs.
+    """
 
     name: str
     run: Callable[[], object]
     interval: float
+    may_rest: Callable[[], bool] = lambda: False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -124,6 +129,14 @@ class _JobTimer:
         self.interval = job.interval if isinstance(job, Job) else math.inf
         self.due_at = 0.0 if isinstance(job, Job) else math.inf
         self.changed = threading.Condition()
+        self.skips_left = 0
+
+    def skips_run(self) -> bool:
+        """Return whether the job rests instead of running now."""
+        with self.changed:
+            skips = self.skips_left > 0 and isinstance(self.job, Job) and self.job.may_rest()
+            self.skips_left = self.skips_left - 1 if skips else _MAX_SKIPPED_RUNS
+        return skips
 
 
 class JobScheduler:
@@ -179,6 +192,7 @@ class JobScheduler:
         if timer := self._timers.get(name):
             with timer.changed:
                 timer.due_at = min(timer.due_at, time.monotonic())
+                timer.skips_left = 0
                 timer.changed.notify()
 
     def stop(self, timeout: float) -> None:
@@ -208,13 +222,14 @@ class JobScheduler:
 
     def _run(self, timer: _JobTimer) -> None:
         while self._wait_until_due(timer):
-            retry_in = self._run_once(timer.job)
+            retry_in = self._run_once(timer.job, is_skipped=timer.skips_run())
             with timer.changed:
                 if retry_in is None:
                     timer.due_at = min(timer.due_at, time.monotonic() + timer.interval)
                 else:
                     # A wake-up during a run that failed must not cancel the backoff.
                     timer.due_at = time.monotonic() + retry_in
+                    timer.skips_left = 0
 
     def _wait_until_due(self, timer: _JobTimer) -> bool:
         """Block until the job is due. Return False if the scheduler stops first."""
@@ -227,11 +242,12 @@ class JobScheduler:
                 timer.changed.wait(None if delay == math.inf else delay)
         return False
 
-    def _run_once(self, job: Job | DailyJob) -> float | None:
+    def _run_once(self, job: Job | DailyJob, *, is_skipped: bool) -> float | None:
         """Run the job. Return the retry delay in seconds if it fails, or None if it succeeds."""
         started = time.monotonic()
         try:
-            job.run()
+            if not is_skipped:
+                job.run()
         except BaseException as error:  # Includes SystemExit, which would end the thread.
             return self._health[job.name].failed(error)
         self._health[job.name].succeeded(time.monotonic() - started)

@@ -55,7 +55,7 @@ class RecurringEvents(Part):
         declared: DeclaredSchedules,
         database: Database,
         prepare: Callable[[Event], OutgoingEvent],
-        wake: Callable[[str], None],
+        wake: Callable[[], None],
     ) -> None:
         self._declared = declared
         self._database = database
@@ -170,7 +170,7 @@ class RecurringEvents(Part):
                 extra={"schedule": label, "planned": missed.planned.isoformat()},
             )
         elif due:
-            self._wake("scheduled")
+            self._wake()
             _log_gap(schedule, schedule.cron.next_after(done_until), due)
         done_until = max(done_until, due or done_until)
         planned = schedule.cron.next_after(done_until)

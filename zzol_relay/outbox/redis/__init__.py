@@ -4,6 +4,7 @@
 2. ``publish.lua`` deduplicates events and adds them in order. ``publish_script`` loads it, for direct events as well.
    The script includes ``data_loss.lua``, which you can skip on a first reading.
 3. ``forget.lua`` shortens the TTL of an event's deduplication key once its row is marked as published.
+4. ``hints`` tells a resting waker that the poller has work.
 
 **Failover state.** A database that has lost commits reissues sequence numbers that Redis has already seen (see
 ``recovery/failover``). To handle this, ``check_order`` keeps four values in the channel's ``back`` key, whose format is

@@ -48,6 +48,7 @@ class ScheduledEvents(Part):
         lease: PollerLease,
         circuit: CircuitBreaker,
         wake: Callable[[str], None],
+        may_rest: Callable[[], bool],
     ) -> None:
         self._store = DueEvents(database, self._key_of, self._report)
         self._streams = streams
@@ -57,6 +58,7 @@ class ScheduledEvents(Part):
         self._circuit = circuit
         self._stopping = False
         self._wake = wake
+        self._may_rest = may_rest
         self._busy: dict[str, float] = {}
         """Maps each locked channel to the time when its due events started waiting."""
         self._queue = BusyChannels()
@@ -64,7 +66,7 @@ class ScheduledEvents(Part):
 
     def worker_jobs(self) -> list[Job]:
         return [
-            Job("scheduled", self.run_once, self._settings.poll_interval),
+            Job("scheduled", self.run_once, self._settings.poll_interval, lambda: not self._busy and self._may_rest()),
             Job("scheduled-busy", self._wait_for_channels, self._settings.heartbeat_interval),
         ]
 

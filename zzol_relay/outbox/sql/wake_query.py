@@ -1,4 +1,4 @@
-"""Check whether an event has just become due. This runs 40 to 500 times per second, so it has to be cheap."""
+"""Check whether an event has just become due. This runs up to 500 times per second, so it has to be cheap."""
 
 from __future__ import annotations
 
@@ -20,6 +20,10 @@ _LOOKBACK_SECONDS = 2.0
 During a long transaction, such as a dump, the server can't purge the index entries of finished rows, and an unbounded
 search would read them all.
 """
+_OUTLOOK_SECONDS = (-30.0, 0.75)
+"""The due times that keep the waker from resting. They reach past its next look, and far enough back for a row whose
+transaction took long. At two looks per second, that reads fewer index entries than the wake query does."""
+_OLD_HEARTBEAT_SECONDS = 60.0
 _RECONNECT_SECONDS = 60.0
 """Reconnect this often, because a connection that only reads would stay on the old primary after a failover."""
 
@@ -38,19 +42,26 @@ class WakeQuery:
 
     def due(self, holds: tuple[Hold, ...]) -> tuple[bool, bool]:
         """Return two flags: whether an outbox row not covered by ``holds`` is due, and whether a scheduled event is."""
+        empty_flags = self._execute("zzol_probe", holds)
+        return not empty_flags & 1, not empty_flags & 2
+
+    def is_quiet(self, holds: tuple[Hold, ...]) -> bool:
+        """Return whether nothing is due or about to be, and no writer is known that can't send a hint."""
+        return bool(self._execute("zzol_outlook", holds))
+
+    def _execute(self, statement: str, holds: tuple[Hold, ...]) -> int:
         try:
             if holds != self._holds or time.monotonic() >= self._reconnect_at:
                 self._open(holds)
-            self._cursor.execute("EXECUTE zzol_probe")
-            (empty_flags,) = self._cursor.fetchone()
+            self._cursor.execute(f"EXECUTE {statement}")
+            return int(self._cursor.fetchone()[0])
         except self._db.engine.dialect.loaded_dbapi.Error as error:
             self.close()
             wrapped = OperationalError(None, None, error)
             raise (self._db.not_migrated() if is_missing_table(wrapped) else wrapped) from error
-        return not empty_flags & 1, not empty_flags & 2
 
     def close(self) -> None:
-        """Close the connection. The next call to ``due`` reconnects."""
+        """Close the connection. The next query reconnects."""
         self._db.close_dedicated(self._connection)
         self._connection = None
         self._reconnect_at = 0.0
@@ -60,18 +71,29 @@ class WakeQuery:
         self._connection = self._db.open_dedicated()
         self._connection.autocommit(True)
         self._cursor = self._connection.cursor()
-        self._cursor.execute("PREPARE zzol_probe FROM %s", (self._compile(holds),))
+        probe = self._empty_flags(holds, from_now(-_LOOKBACK_SECONDS), utc_now())
+        for name, value in {"zzol_probe": probe, "zzol_outlook": self._outlook(holds)}.items():
+            text = select(value.label("n")).compile(self._db.engine, compile_kwargs={"literal_binds": True})
+            self._cursor.execute(f"PREPARE {name} FROM %s", (str(text),))
         self._holds = holds
         self._reconnect_at = time.monotonic() + _RECONNECT_SECONDS
 
-    def _compile(self, holds: tuple[Hold, ...]) -> str:
+    def _outlook(self, holds: tuple[Hold, ...]) -> Any:
+        tables = self._db.tables
+        process = tables.instance.c
+        # Neither a stored procedure nor release 1.11 sends hints.
+        has_procedures = select(tables.stream).exists()
+        is_old = process.beat_at > from_now(-_OLD_HEARTBEAT_SECONDS), func.left(process.version, 2) == "1."
+        is_empty = self._empty_flags(holds, *map(from_now, _OUTLOOK_SECONDS)) == 3
+        return ~has_procedures & ~select(process.instance_id).where(*is_old).exists() & is_empty
+
+    def _empty_flags(self, holds: tuple[Hold, ...], *recent: Any) -> Any:
+        """Return a number with bit 0 set if no row is due between these two times, and bit 1 if no timer is."""
         tables = self._db.tables
         outbox = tables.outbox.c
-        recent = (from_now(-_LOOKBACK_SECONDS), utc_now())
         # The server reads MIN() straight from the index, without building a query plan.
         rows: Any = select(func.min(outbox.due_at)).where(outbox.status == Status.PENDING.value)
         rows = rows.where(*(~hold.covers(tables.outbox) for hold in holds))
         rows = tables.by_due(rows.where(outbox.due_at.between(*recent))).order_by(None)
         scheduled = select(func.min(tables.scheduled.c.due_at)).where(tables.scheduled.c.due_at.between(*recent))
-        empty_flags = func.isnull(rows.scalar_subquery()) + 2 * func.isnull(scheduled.scalar_subquery())
-        return str(select(empty_flags.label("n")).compile(self._db.engine, compile_kwargs={"literal_binds": True}))
+        return func.isnull(rows.scalar_subquery()) + 2 * func.isnull(scheduled.scalar_subquery())
