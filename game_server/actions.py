@@ -7,6 +7,7 @@ because the stream's order decides whose click came first. Only ``create`` write
 from __future__ import annotations
 
 import asyncio
+import hmac
 import itertools
 import logging
 import secrets
@@ -26,11 +27,13 @@ from game_server.rules.games.base import Move
 from game_server.rules.games.registry import GAMES
 from game_server.rules.join_codes import parse_code, random_code
 from game_server.rules.names import clean_name
+from game_server.rules.outages import is_overdue
 from game_server.rules.phases import definite_refusal
 from game_server.rules.settings import Rules
 from game_server.rules.state import VISIBLE_AFTER_EXPIRY_MS, Room
 from game_server.storage import create_room
 from game_server.streams import ROOM, channel_of, room_event
+from game_server.upgrade.editions import Editions
 from game_server.upgrade.rooms import OldRooms
 from zzol_relay import BrokerError, PublishUncertainError, Relay
 from zzol_relay.hub import Client, Member, Tokens
@@ -59,6 +62,7 @@ class Actions:
         self._tokens = tokens
         self._rules = rules
         self._routed = routed
+        self._editions = Editions(relay)
         self._numbers = itertools.count(1)
         # Flushed 50 times per second. The hub's rate limits bound how much a client can add between flushes.
         self._moves: list[tuple[Member, str, Move]] = []
@@ -78,8 +82,7 @@ class Actions:
         try:
             match request:
                 case messages.Time():
-                    now = self._rooms.now(member.key if member else "")
-                    return messages.Clock(now=now, stalled=not self._rooms.available)
+                    return self._clock(member.key if member else "")
                 case messages.Locate():
                     return messages.Location(shard=self._shard(parse_code(request.code) or ""))
                 case messages.Create() | messages.Join() if member is not None:
@@ -87,7 +90,7 @@ class Actions:
                 case messages.Create():
                     return await self._create(_name(request.name))
                 case messages.Join():
-                    return await self._join(parse_code(request.code), _name(request.name))
+                    return await self._join(parse_code(request.code), _name(request.name), request.secret)
                 case messages.Renew():
                     room, player = await self.old_rooms.seat_of(request.token)
                     return self._seat(room.code, player, room.expires)
@@ -127,6 +130,12 @@ class Actions:
             type_, event = self._event(member, method, move)
             self._relay.publish_soon(room_event(type_, member.key, event))
 
+    def _clock(self, code: str) -> messages.Clock:
+        room, now = self._rooms.get(code), self._rooms.now(code)
+        # A missing heartbeat reveals a hung Redis before the projection's own commands time out.
+        stalled = not self._rooms.available or (room is not None and is_overdue(room, now))
+        return messages.Clock(now=now, stalled=stalled)
+
     async def _create(self, name: str) -> messages.Seat:
         """Create a room. During a Redis outage, its event waits in the outbox and the room opens later."""
         seed, player = secrets.token_bytes(16), str(uuid.uuid4())
@@ -150,12 +159,16 @@ class Actions:
             raise refusal("database")
         try:
             async with self._creations:
-                return await asyncio.wrap_future(self._threads.submit(create_room, self._engine, self._relay, created))
+                return await asyncio.wrap_future(self._threads.submit(self._write_room, created))
         except (exc.OperationalError, exc.InterfaceError, exc.TimeoutError) as error:
             _log.warning("could not save a room, because the database is unavailable: %s", type(error).__name__)
             raise refusal("database") from error
 
-    async def _join(self, code: str | None, name: str) -> messages.Seat:
+    def _write_room(self, created: events.Created) -> bool:
+        created = msgspec.structs.replace(created, edition=self._editions.for_new_room())
+        return create_room(self._engine, self._relay, created)
+
+    async def _join(self, code: str | None, name: str, secret: str | None) -> messages.Seat:
         if code and self._rooms.available:
             # Load the shard first: on a busy server, that can take longer than the one-second timeout below.
             await self._rooms.load(code)
@@ -163,10 +176,11 @@ class Actions:
         room = await self._rooms.load(code, until=bool, timeout=1.0) if code else None
         if room is None:
             raise refusal("no_room" if self._rooms.available else "unavailable")
-        player = str(uuid.uuid4())
-        await self._publish(
-            room.code, "player.joined", events.Joined(player=player, source=player, number=0, name=name)
-        )
+        player = _player_id(room, secret or secrets.token_hex(16))
+        if room.player(player) is None:
+            # If an earlier attempt is still on its way, the rules skip this event as a duplicate.
+            joined = events.Joined(player=player, source=player, number=0, name=name)
+            await self._publish(room.code, "player.joined", joined)
         return self._seat(room.code, player, room.expires)
 
     def _seat(self, code: str, player: str, expires: int) -> messages.Seat:
@@ -196,6 +210,16 @@ class Actions:
             if isinstance(effect, Refused):
                 raise refusal(effect.why.value)
         return change.id
+
+
+def _player_id(room: Room, secret: str) -> str:
+    """Derive a player ID from a client's secret, so that every server gives a repeated join the same seat.
+
+    An ID that was refused or has lost its seat can't be used again, so the client then gets the next one.
+    """
+    digests = (hmac.digest(room.secret, f"join/{attempt}/{secret}".encode(), "sha256") for attempt in itertools.count())
+    candidates = (str(uuid.UUID(bytes=digest[:16], version=4)) for digest in digests)
+    return next(player for player in candidates if player not in room.barred and player not in room.removed)
 
 
 def _name(typed: str) -> str:

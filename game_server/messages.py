@@ -39,11 +39,16 @@ class Create(_Call, frozen=True, kw_only=True, tag="create"):
 
 
 class Join(_Call, frozen=True, kw_only=True, tag="join"):
-    """Join a room. Case, spaces and hyphens in `code` are ignored. Returns a `Seat`."""
+    """Join a room. Case, spaces and hyphens in `code` are ignored. Returns a `Seat`.
+
+    Send a random `secret` and keep it. If the response is lost, repeat the call with the same secret to get the same
+    seat, even after the game has started.
+    """
 
     v: int
     code: TypedCode
     name: TypedName
+    secret: Annotated[str, Meta(min_length=16, max_length=64)] | None = None
 
 
 class Renew(_Call, frozen=True, kw_only=True, tag="renew"):
@@ -106,7 +111,12 @@ class Emote(_Call, frozen=True, kw_only=True, tag="emote"):
 
 
 class Leave(_Call, frozen=True, kw_only=True, tag="leave"):
-    """Leave permanently. If the game has started, you may still have to pay."""
+    """Leave permanently. If the game has started, you may still have to pay.
+
+    With `lobby_only`, the call fails with `too_late` if the game has started, so that you can warn the player first.
+    """
+
+    lobby_only: bool = False
 
 
 class Time(_Call, frozen=True, kw_only=True, tag="time"):
@@ -154,7 +164,7 @@ class Seat(Location, frozen=True, kw_only=True):
 
 
 class Clock(msgspec.Struct, frozen=True, kw_only=True):
-    """`now` is the server's time. `stalled` is true while Redis is unavailable."""
+    """`now` is the server's time. `stalled` is true while the game can't take input, as in a Redis outage."""
 
     now: int
     stalled: bool

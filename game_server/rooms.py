@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from game_server.rules.deadlines import next_deadline
+from game_server.rules.events import Heartbeat
+from game_server.rules.outages import next_heartbeat
 from game_server.rules.phases import unrecorded_results
 from game_server.rules.reducer import apply_entry
 from game_server.rules.restoring import restore
@@ -36,8 +38,12 @@ def project_rooms(
 
 
 def _timers(room: Room) -> Iterator[Timer]:
-    """Yield timers for the room's next deadline and its unsaved results."""
-    yield Timer(*next_deadline(room))
+    """Yield timers for the room's next deadline, its next heartbeat and its unsaved results."""
+    deadline = next_deadline(room)
+    yield Timer(*deadline)
+    heartbeat = next_heartbeat(room)
+    if heartbeat is not None and heartbeat < deadline.at:
+        yield Timer(heartbeat, "room.heartbeat", Heartbeat(room=room.id))
     # Result timers are due immediately and remain until the result is saved, so a crash can't lose a result.
     for result in unrecorded_results(room):
         yield Timer(result.data.at, result.type, result.data, stream=RESULTS)

@@ -222,4 +222,4 @@ class GameServer:
 def _check_player(room: Room, member: Member) -> None:
     player = room.player(member.user)
     if player is None or player.left:
-        raise refusal("not_in_room")
+        raise refusal("not_in_room", room.removed.get(member.user, ""))

@@ -83,7 +83,10 @@ class MinigameRow(Base):
 
 
 class StandingRow(Base):
-    """One player's minigame result. The new ``probability`` of paying and its ``change`` are in units of 0.01%."""
+    """One player's minigame result. The new ``probability`` of paying and its ``change`` are in units of 0.01%.
+
+    In a race, ``score`` is the time in microseconds, or -1 for a player who didn't finish.
+    """
 
     __tablename__ = "game_standing"
 

@@ -7,6 +7,7 @@ import re
 from http import HTTPStatus
 from importlib.resources import files
 from typing import Any
+from urllib.parse import unquote
 
 import msgspec
 import segno
@@ -53,8 +54,7 @@ def with_pages(hub: Hub, relay: Relay) -> dict[str, Any]:
             return ask_hub(connection, request)
         if path in ("/live", "/ready"):
             return _probe(path[1:], relay, hub.draining)
-        page = static_file(path) or qr_code(request.path, request.headers)
-        return page or _text(HTTPStatus.NOT_FOUND, "no such page")
+        return qr_code(request.path, request.headers) or static_file(path)
 
     return options | {"process_request": answer}
 
@@ -66,12 +66,15 @@ def _probe(name: str, relay: Relay, draining: bool) -> Response:
     return _response(status, "application/json", msgspec.json.encode({name: ok}))
 
 
-def static_file(path: str) -> Response | None:
-    """Serve a static file, or return None. Join links such as ``/ABCD`` serve the main page."""
-    found = _FILES.get(path)
-    if found is None and parse_code(path[1:]) is not None:
-        found = _FILES["/"]
-    return None if found is None else _response(HTTPStatus.OK, *found)
+def static_file(path: str) -> Response:
+    """Serve a static file, or the main page for a join link such as ``/ABCD``, with or without stray punctuation.
+
+    Any other path gets the main page with a 404 status, so that a player with a broken link can type the code.
+    """
+    if path in _FILES:
+        return _response(HTTPStatus.OK, *_FILES[path])
+    is_join_link = parse_code(re.sub("[^A-Za-z0-9]", "", unquote(path))) is not None
+    return _response(HTTPStatus.OK if is_join_link else HTTPStatus.NOT_FOUND, *_FILES["/"])
 
 
 def qr_code(url: str, headers: Headers) -> Response | None:
@@ -87,10 +90,6 @@ def qr_code(url: str, headers: Headers) -> Response | None:
     link = f"{scheme}://{host}/{code}{shard}"
     segno.make(link, error="m").save(picture, kind="svg", scale=4, border=1, xmldecl=False)
     return _response(HTTPStatus.OK, _CONTENT_TYPES["svg"], picture.getvalue())
-
-
-def _text(status: HTTPStatus, text: str) -> Response:
-    return _response(status, "text/plain; charset=utf-8", text.encode() + b"\n")
 
 
 def _response(status: HTTPStatus, content_type: str, body: bytes) -> Response:

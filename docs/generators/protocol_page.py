@@ -37,6 +37,7 @@ Players compete in minigames, and a roulette wheel then picks who pays for coffe
 If you don't need a response to a move (`pick` or `tap`), use `send` instead, with the method name in the `op` field.
 
 The server unsubscribes you with the reason `left`, `kicked`, `away` (disconnected too long) or `over` (room closed).
+If you lost your seat while disconnected, subscribing fails with the same reason, as in `not_in_room: kicked`.
 Timestamps are Unix milliseconds on Redis's clock. Call `time` to measure your clock's offset.
 
 **Escape names and emotes before displaying them,** because they are user input. Isolate their text direction with
@@ -58,11 +59,15 @@ _ANSWERS = (
     ("An event is duplicated", "It is applied once."),
     ("The host leaves or is removed", "The player who joined earliest becomes the host. Connected players take "
      "priority."),
+    ("The host is away", "After 30 s, the role passes to a connected player as soon as there is one."),
     ("A player leaves the lobby", "The seat becomes free."),
-    ("A player leaves or disconnects after the start", "The player gets random cards, races at minimum speed and may "
-     "still have to pay. Players can return unless they called `leave`."),
+    ("A player leaves after the start", "Nobody waits for the player, who gets random cards, doesn't finish the race "
+     "and may still have to pay."),
+    ("A player disconnects after the start", "Until the player returns, they get random cards and race at minimum "
+     "speed."),
     ("Everyone leaves", "The room becomes DONE (`ended`: `empty`), and nobody pays."),
-    ("A player disconnects in the lobby", "The player is marked as away and not ready, and is removed 15 s later."),
+    ("A player disconnects in the lobby", "The player is marked as away, and keeps the seat and readiness for five "
+     "minutes. The host can start without waiting, and the player is then in the game."),
     ("A move arrives late", "It gets `too_late` if it reaches the stream more than 250 ms after the phase's deadline, "
      "or after the next phase has begun."),
     ("A move arrives early", "`too_early`"),
@@ -72,8 +77,10 @@ _ANSWERS = (
     ("A player is kicked", "The player is unsubscribed, but can rejoin as a new player."),
     ("The room is an hour old", "It becomes DONE (`ended`: `expired`), even during a game."),
     ("Redis is unavailable", "Joins and actions in a room fail with `unavailable`, or with `uncertain` if they may "
-     "have reached Redis. Moves sent with `send` are dropped, and `time` reports `stalled`. Once "
-     "Redis is back, overdue phases end and play resumes."),
+     "have reached Redis. Moves sent with `send` are dropped, and `time` reports `stalled`."),
+    ("The game can't take input for over 2 s", "The phase is paused. When Redis and a server are back, an event "
+     "(usually `room.resuming`) carries the new `ends` and `resumes`. The phase continues where it stopped, 3 s "
+     "later."),
     ("MySQL is unavailable", "`create` fails with `database`. Games continue, and their results are saved once MySQL "
      "is back."),
 )  # fmt: skip

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from game_server.rules import events
 from game_server.rules.phases import phase_closes
 from game_server.rules.state import Room, Status
 
-__all__ = ["Deadline", "next_deadline"]
+__all__ = ["Deadline", "host_deadline", "next_deadline"]
 
 
 class Deadline(NamedTuple):
@@ -16,20 +17,36 @@ class Deadline(NamedTuple):
 
     at: int
     type: str
-    data: events.PhaseElapsed | events.GraceElapsed | events.Expired | events.Closed
+    data: events.PhaseElapsed | events.GraceElapsed | events.HostElapsed | events.Expired | events.Closed
 
 
 def next_deadline(room: Room) -> Deadline:
     """The earliest deadline. It may change with every entry."""
     if room.status is Status.DONE:
         return Deadline(room.closes, "room.closed", events.Closed(room=room.id))
-    closes = phase_closes(room)
-    if closes is not None and closes < room.expires:
-        return Deadline(closes, "phase.elapsed", events.PhaseElapsed(room=room.id, phase=room.phase))
-    due = Deadline(room.expires, "room.expired", events.Expired(room=room.id))
+    return min(_deadlines(room), key=lambda deadline: deadline.at)
+
+
+def host_deadline(room: Room) -> Deadline | None:
+    """When an away host's role passes on. None if the host is here, or if nobody else is."""
+    host = room.player(room.host)
+    if room.edition < 2 or host is None or host.away_since is None:
+        return None
+    heir = next((player for player in room.players if player.connection is not None), None)
+    if heir is None:
+        return None
+    data = events.HostElapsed(room=room.id, heir=heir.id, absences=heir.absences)
+    return Deadline(host.away_since + room.rules.host_away, "host.elapsed", data)
+
+
+def _deadlines(room: Room) -> Iterator[Deadline]:
+    yield Deadline(room.expires, "room.expired", events.Expired(room=room.id))
+    if (closes := phase_closes(room)) is not None:
+        yield Deadline(closes, "phase.elapsed", events.PhaseElapsed(room=room.id, phase=room.phase))
     if room.status is Status.READY:
         for player in room.players:
-            if player.away_since is not None and player.away_since + room.rules.away < due.at:
+            if player.away_since is not None:
                 data = events.GraceElapsed(room=room.id, player=player.id, absence=player.absences)
-                due = Deadline(player.away_since + room.rules.away, "grace.elapsed", data)
-    return due
+                yield Deadline(player.away_since + room.rules.away, "grace.elapsed", data)
+    if handover := host_deadline(room):
+        yield handover

@@ -8,6 +8,7 @@ import msgspec
 
 from game_server.rules.events import MinigameFinished, RouletteFinished
 from game_server.rules.refusals import Refusal
+from game_server.rules.state import Removal
 
 __all__ = ["Announced", "Effect", "Finished", "Refused", "Removed"]
 
@@ -31,7 +32,7 @@ class Removed(msgspec.Struct, frozen=True, gc=False):
     """Unsubscribe all connections of a player who is no longer in the room."""
 
     player: str
-    why: Literal["left", "kicked", "away"]
+    why: Removal
 
 
 class Finished(msgspec.Struct, frozen=True, gc=False):

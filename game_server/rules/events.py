@@ -16,6 +16,7 @@ from msgspec import Meta
 from game_server.rules.settings import Rules
 
 __all__ = [
+    "DID_NOT_FINISH",
     "Closed",
     "Connected",
     "Created",
@@ -24,6 +25,8 @@ __all__ = [
     "Expired",
     "GameInput",
     "GraceElapsed",
+    "Heartbeat",
+    "HostElapsed",
     "HostGiven",
     "Joined",
     "Kicked",
@@ -40,6 +43,9 @@ __all__ = [
     "WentOn",
     "deterministic_id",
 ]
+
+DID_NOT_FINISH = -1
+"""The score of a player who didn't finish a minigame, such as a racer who never crossed the line."""
 
 PlayerId = Annotated[str, Meta(min_length=1, max_length=40)]
 Source = Annotated[str, Meta(min_length=1, max_length=80)]
@@ -62,6 +68,7 @@ class Created(msgspec.Struct, frozen=True, gc=False, kw_only=True):
     name: str
     source: Source
     rules: Rules = Rules()
+    edition: int = 1
 
 
 class PlayerEvent(msgspec.Struct, frozen=True, gc=False, kw_only=True):
@@ -94,6 +101,8 @@ class Readied(PlayerEvent, frozen=True, kw_only=True):
 
 class Left(PlayerEvent, frozen=True, kw_only=True):
     """A player left permanently."""
+
+    lobby_only: bool = False
 
 
 class Kicked(PlayerEvent, frozen=True, kw_only=True):
@@ -154,6 +163,23 @@ class GraceElapsed(msgspec.Struct, frozen=True, gc=False, kw_only=True):
     room: str
     player: PlayerId
     absence: Count
+
+
+class HostElapsed(msgspec.Struct, frozen=True, gc=False, kw_only=True):
+    """The host was away too long, so the role passes to ``heir``.
+
+    ``absences`` is the heir's count. It gives the timer a new event ID if the heir drops out and comes back.
+    """
+
+    room: str
+    heir: PlayerId
+    absences: Count
+
+
+class Heartbeat(msgspec.Struct, frozen=True, gc=False, kw_only=True):
+    """The game can take input. Published once a second while a deadline is running and the room is otherwise quiet."""
+
+    room: str
 
 
 class Expired(msgspec.Struct, frozen=True, gc=False, kw_only=True):

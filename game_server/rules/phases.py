@@ -9,9 +9,10 @@ from msgspec.structs import replace
 from game_server.rules import roulette
 from game_server.rules.effects import Effect, Finished
 from game_server.rules.entry import Entry
-from game_server.rules.events import MinigameFinished, RouletteFinished, Standing
+from game_server.rules.events import DID_NOT_FINISH, MinigameFinished, RouletteFinished, Standing
 from game_server.rules.games.base import Move, Now
 from game_server.rules.games.registry import GAMES, game_settings
+from game_server.rules.outages import game_time
 from game_server.rules.randomness import Randomness
 from game_server.rules.refusals import Refusal
 from game_server.rules.state import TRANSITIONS, Room, Status
@@ -25,6 +26,7 @@ __all__ = [
     "go_on",
     "phase_closes",
     "play",
+    "stop_waiting_for",
     "unrecorded_results",
 ]
 
@@ -60,7 +62,18 @@ def begin_game(room: Room, entry: Entry) -> Room:
     game = GAMES[name]
     state = game.begin(game_settings(room.rules, name), player_ids, _now(room, entry))
     probabilities = room.probabilities or roulette.start(len(player_ids))
-    return _enter(room, Status.PLAYING, entry, game.ends(state), playing=name, game=state, probabilities=probabilities)
+    room = _enter(room, Status.PLAYING, entry, game.ends(state), playing=name, game=state, probabilities=probabilities)
+    for player in room.players:
+        if player.left:
+            room = stop_waiting_for(room, player.id, entry)
+    return room
+
+
+def stop_waiting_for(room: Room, player: str, entry: Entry) -> Room:
+    """Tell the running minigame, if any, that a player has left."""
+    if room.playing is None or room.edition < 2:
+        return room
+    return _continue_game(room, GAMES[room.playing].leave(room.game, player, _now(room, entry)), entry)[0]
 
 
 def play(room: Room, player: str, move: Move, entry: Entry) -> Step | Refusal:
@@ -114,13 +127,14 @@ def _continue_game(room: Room, state: Any, entry: Entry) -> Step:
         return _finish_game(room, state, entry)
     if game.stage(state) == game.stage(room.game):
         return replace(room, game=state, ends=ends), ()
-    return replace(room, game=state, ends=ends, phase=room.phase + 1, began=entry.milliseconds), ()
+    return replace(room, game=state, ends=ends, phase=room.phase + 1, began=game_time(room, entry.milliseconds)), ()
 
 
 def _finish_game(room: Room, state: Any, entry: Entry) -> Step:
     assert room.playing is not None
     game = GAMES[room.playing]
     scores = game.scores(state)
+    unfinished = game.unfinished(state) if room.edition >= 2 else ()
     places = roulette.places(scores, low_wins=game.low_wins)
     probabilities = roulette.adjust(
         room.probabilities,
@@ -138,7 +152,7 @@ def _finish_game(room: Room, state: Any, entry: Entry) -> Step:
             Standing(
                 player=player.id,
                 name=player.name,
-                score=scores[player.id],
+                score=DID_NOT_FINISH if player.id in unfinished else scores[player.id],
                 place=places[player.id],
                 probability=after,
                 change=after - before,
@@ -182,4 +196,4 @@ def _enter(room: Room, status: Status, entry: Entry, ends: int | None, **changes
 
 def _now(room: Room, entry: Entry) -> Now:
     present = frozenset([player.id for player in room.players if not player.left])
-    return Now(entry.milliseconds, Randomness(room.secret, room.id, entry.id, "game"), present)
+    return Now(game_time(room, entry.milliseconds), Randomness(room.secret, room.id, entry.id, "game"), present)

@@ -6,7 +6,7 @@ the same room and no effects.
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -18,7 +18,7 @@ from game_server.rules.games.registry import GAMES, decode_move, op
 from game_server.rules.names import clean_name, name_key
 from game_server.rules.phases import Step
 from game_server.rules.refusals import Refusal
-from game_server.rules.state import Player, Room, Status
+from game_server.rules.state import Player, Removal, Room, Status
 
 __all__ = [
     "change_player",
@@ -75,7 +75,8 @@ def disconnected(room: Room, event: events.Disconnected, entry: Entry) -> Outcom
     if player.connection != event.source:
         return room, ()
     absences = player.absences + 1
-    room = change_player(room, player, connection=None, away_since=entry.milliseconds, absences=absences, ready=False)
+    ready = player.ready and room.edition >= 2
+    room = change_player(room, player, connection=None, away_since=entry.milliseconds, absences=absences, ready=ready)
     return _announce(room, entry, player=event.player)
 
 
@@ -90,7 +91,9 @@ def readied(room: Room, event: events.Readied, entry: Entry) -> Outcome:
 
 
 def left(room: Room, event: events.Left, entry: Entry) -> Outcome:
-    """Remove a player who chose to leave."""
+    """Remove a player who chose to leave, unless they agreed only to leave the lobby and the game has since started."""
+    if event.lobby_only and room.status is not Status.READY and room.edition >= 2:
+        return Refusal.TOO_LATE
     return remove(room, event.player, "left", entry)
 
 
@@ -130,14 +133,15 @@ def settings_changed(room: Room, event: events.SettingsChanged, entry: Entry) ->
 
 
 def started(room: Room, event: events.Started, entry: Entry) -> Outcome:
-    """Let the host start the game once everyone else is ready."""
+    """Let the host start the game once everyone else is ready or away."""
     if event.player != room.host:
         return Refusal.NOT_HOST
     if room.status is not Status.READY:
         return Refusal.TOO_LATE if event.phase < room.phase else Refusal.WRONG_STATE
     if len(room.players) < 2:
         return Refusal.TOO_FEW_PLAYERS
-    if not all(player.ready or player.id == room.host for player in room.players):
+    waited_for = [player for player in room.players if player.connection is not None or room.edition < 2]
+    if not all(player.ready or player.id == room.host for player in waited_for):
         return Refusal.NOT_READY
     return _announce(phases.begin_game(room, entry), entry)
 
@@ -165,6 +169,8 @@ def moved(room: Room, event: events.GameInput, entry: Entry) -> Outcome:
         return refusal
     if room.playing is None or event.phase != room.phase:
         return Refusal.WRONG_STATE
+    if room.resumes is not None and entry.milliseconds < room.resumes:
+        return Refusal.TOO_EARLY
     game = GAMES[room.playing]
     closes = phases.phase_closes(room)
     if closes is not None and entry.milliseconds > closes:
@@ -186,10 +192,11 @@ def moved(room: Room, event: events.GameInput, entry: Entry) -> Outcome:
     return after, (*effects, Announced(entry.type, {"player": event.player, **fields}))
 
 
-def remove(room: Room, player_id: str, why: Literal["left", "kicked", "away"], entry: Entry) -> Step:
+def remove(room: Room, player_id: str, why: Removal, entry: Entry) -> Step:
     """Remove a player. Once the game has started, the seat is kept, so that nobody can avoid paying by leaving."""
     player = room.player(player_id)
     assert player is not None
+    room = replace(room, removed={**room.removed, player_id: why})
     if room.status is Status.READY:
         others = tuple(other for other in room.players if other is not player)
         room = replace(room, players=others, barred=(*room.barred, player_id))
@@ -203,7 +210,7 @@ def remove(room: Room, player_id: str, why: Literal["left", "kicked", "away"], e
         # Choose the earliest player to have joined, preferring connected players.
         heir = next((other for other in remaining if other.connection is not None), remaining[0])
         room = replace(room, host=heir.id)
-    return room, effects
+    return phases.stop_waiting_for(room, player_id, entry), effects
 
 
 def change_player(room: Room, player: Player, **changes: Any) -> Room:

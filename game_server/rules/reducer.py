@@ -16,7 +16,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from game_server.rules import events, phases, players
+from game_server.rules import events, outages, phases, players
+from game_server.rules.deadlines import host_deadline
 from game_server.rules.effects import Announced, Effect, Refused
 from game_server.rules.entry import Entry, entry_order
 from game_server.rules.games.registry import GAMES, MOVE_EVENTS, game_settings
@@ -52,6 +53,8 @@ EVENT_TYPES: dict[str, type[msgspec.Struct]] = {
     **{type_: data for type_, (data, _) in _PLAYER_EVENTS.items()},
     "phase.elapsed": events.PhaseElapsed,
     "grace.elapsed": events.GraceElapsed,
+    "host.elapsed": events.HostElapsed,
+    "room.heartbeat": events.Heartbeat,
     "room.expired": events.Expired,
     "room.closed": events.Closed,
     "minigame.recorded": events.Recorded,
@@ -82,7 +85,7 @@ def apply_entry(room: Room | None, entry: Entry) -> tuple[Room | None, tuple[Eff
         assert room is not None
         if isinstance(data, events.Closed) and entry.milliseconds >= room.closes:
             return None, ()
-        return _change(room, data, entry)
+        return _resume_and_change(room, data, entry)
     except (msgspec.DecodeError, UnicodeError, RecursionError):
         # A broken entry must not stop the room.
         return room, (Refused(entry.event_id, "", Refusal.MALFORMED),)
@@ -108,6 +111,7 @@ def _create(room: Room | None, data: events.Created, entry: Entry) -> tuple[Room
         code=data.code,
         secret=data.secret,
         rules=data.rules,
+        edition=data.edition,
         created=data.at,
         last=entry_order(entry.id),
         began=now,
@@ -115,6 +119,20 @@ def _create(room: Room | None, data: events.Created, entry: Entry) -> tuple[Room
         players=(host,),
     )
     return created, (Announced(entry.type, {"player": host.id, "name": host.name}),)
+
+
+def _resume_and_change(room: Room, data: Any, entry: Entry) -> Step:
+    """Apply an event, after pausing the room if the event is the first one since an outage."""
+    # Other events prove nothing about input. For example, results are saved by a process that may not serve players.
+    is_timer = isinstance(data, events.Heartbeat | events.PhaseElapsed | events.HostElapsed) and data.room == room.id
+    if room.edition < 2 or not (is_timer or isinstance(data, events.PlayerEvent)):
+        return _change(room, data, entry)
+    was_outage = outages.is_overdue(room, entry.milliseconds)
+    room, effects = _change(outages.note_entry(room, entry.milliseconds), data, entry)
+    # Clients get one message per entry, and any announcement shows them the new deadline.
+    if was_outage and not any(isinstance(effect, Announced) for effect in effects):
+        return room, (*effects, Announced("room.resuming", {}))
+    return room, effects
 
 
 def _change(room: Room, data: Any, entry: Entry) -> Step:
@@ -166,6 +184,11 @@ def _change_without_player(room: Room, data: Any, entry: Entry) -> Step:
             if player.absences != data.absence or entry.milliseconds < player.away_since + room.rules.away:
                 return room, ()
             return players.remove(room, player.id, "away", entry)
+        case events.HostElapsed():
+            due = host_deadline(room)
+            if room.status is Status.DONE or due is None or due.data != data or entry.milliseconds < due.at:
+                return room, ()
+            return replace(room, host=data.heir), (Announced(entry.type, {"player": data.heir}),)
     # room.expired needs no handling here: _change() has already ended the room if it was due.
     return room, ()
 

@@ -7,7 +7,15 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-__all__ = ["RoomSettings", "Rules"]
+__all__ = ["EDITION", "RoomSettings", "Rules"]
+
+EDITION = 2
+"""The edition of the rules for new rooms.
+
+All processes must compute the same room from the same entries, including entries that an earlier release has already
+applied. A room therefore keeps its edition, and a rule that changes the outcome of an entry checks ``Room.edition``.
+Edition 1 is that of release 1.11.
+"""
 
 Milliseconds = Annotated[int, Meta(ge=0, le=3_600_000)]
 
@@ -16,7 +24,8 @@ class Rules(msgspec.Struct, frozen=True, gc=False, kw_only=True):
     """Durations (in milliseconds) and limits, fixed when the room is created.
 
     - `grace`: how long moves are still accepted after a phase's deadline, to allow for latency.
-    - `away`: how long a disconnected player can stay in the lobby.
+    - `away`: how long a disconnected player keeps a seat in the lobby.
+    - `host_away`: how long a disconnected host keeps the role while others are connected.
     - `lifetime`: the room's maximum age.
     - `score_board`, `roulette`: how long these screens are shown, unless the host calls `next`.
     - `arrivals`: the maximum total number of players, including those who left or were refused. This bounds memory use.
@@ -24,7 +33,8 @@ class Rules(msgspec.Struct, frozen=True, gc=False, kw_only=True):
     """
 
     grace: Milliseconds = 250
-    away: Milliseconds = 15_000
+    away: Milliseconds = 300_000
+    host_away: Milliseconds = 30_000
     lifetime: Milliseconds = 3_600_000
     score_board: Milliseconds = 8_000
     roulette: Milliseconds = 12_000

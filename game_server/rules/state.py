@@ -14,10 +14,13 @@ import msgspec
 from game_server.rules.events import MinigameFinished
 from game_server.rules.settings import RoomSettings, Rules
 
-__all__ = ["TRANSITIONS", "VISIBLE_AFTER_EXPIRY_MS", "Player", "Room", "Status"]
+__all__ = ["TRANSITIONS", "VISIBLE_AFTER_EXPIRY_MS", "Player", "Removal", "Room", "Status"]
 
 VISIBLE_AFTER_EXPIRY_MS = 60_000
 """How many milliseconds a room remains visible after its lifetime ends."""
+
+Removal = Literal["left", "kicked", "away"]
+"""Why a player is no longer in a room."""
 
 
 class Status(StrEnum):
@@ -67,26 +70,32 @@ class Room(msgspec.Struct, frozen=True, gc=False, kw_only=True):
 
     - ``phase`` increases with each new status or minigame stage. The current phase runs from ``began`` to ``ends``,
       which is None if there is no time limit.
-    - ``players`` are in joining order. ``barred`` lists the player IDs that can't join again.
+    - ``players`` are in joining order. ``barred`` lists the player IDs that can't join again, and
+      ``removed`` says why for those who had a seat.
     - ``probabilities`` holds each player's chance of paying, in units of 0.01%. It is empty in READY.
     - ``playing`` is the name of the running minigame, and ``game`` is its state.
     - ``recorded`` lists the numbers of the results saved in the database, with 0 for the roulette.
+    - ``heard`` is the last time that the game could take input, and ``resumes`` is the end of the latest pause.
     """
 
     id: str
     code: str
     secret: bytes
     rules: Rules
+    edition: int = 1
     created: int
     last: tuple[int, int]
     status: Status = Status.READY
     phase: int = 0
     began: int
     ends: int | None = None
+    heard: int | None = None
+    resumes: int | None = None
     host: str
     players: tuple[Player, ...]
     settings: RoomSettings = RoomSettings()
     barred: tuple[str, ...] = ()
+    removed: dict[str, Removal] = {}
     probabilities: tuple[int, ...] = ()
     playing: str | None = None
     game: Any = None

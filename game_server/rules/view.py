@@ -7,6 +7,7 @@ from typing import Any, Literal
 import msgspec
 
 from game_server.rules.games.registry import GAMES
+from game_server.rules.outages import game_time
 from game_server.rules.settings import RoomSettings
 from game_server.rules.state import Room, Status
 
@@ -26,7 +27,10 @@ class PlayerView(msgspec.Struct, frozen=True, gc=False):
 
 
 class StandingView(msgspec.Struct, frozen=True, gc=False):
-    """One player's minigame result. The new `probability` of paying and its `change` are in units of 0.01%."""
+    """One player's minigame result. The new `probability` of paying and its `change` are in units of 0.01%.
+
+    In a race, `score` is the time in microseconds, or -1 for a player who didn't finish.
+    """
 
     player: str
     score: int
@@ -49,6 +53,7 @@ class RoomView(msgspec.Struct, frozen=True, gc=False):
 
     - `phase` numbers the current step of the game. Send it with moves, `start` and `next`.
     - `ends` is the phase's deadline, if any.
+    - `resumes` is set after an outage. Until that time, the game is paused and moves are refused.
     - `game` is the running minigame's state, and `playable` lists all minigames.
     - `you` is your player ID in `welcome`, and null elsewhere.
     - `payer` is the player who pays, and `recorded` is true once that result is saved.
@@ -59,6 +64,7 @@ class RoomView(msgspec.Struct, frozen=True, gc=False):
     phase: int
     began: int
     ends: int | None
+    resumes: int | None
     expires: int
     players: tuple[PlayerView, ...]
     settings: RoomSettings
@@ -86,6 +92,7 @@ def public_view(room: Room, for_player: str | None = None, *, at: int | None = N
         phase=room.phase,
         began=room.began,
         ends=room.ends,
+        resumes=room.resumes,
         expires=room.expires,
         players=tuple(
             PlayerView(
@@ -103,7 +110,7 @@ def public_view(room: Room, for_player: str | None = None, *, at: int | None = N
         playable=tuple(GAMES),
         playing=room.playing,
         next_game=room.next_game,
-        game=None if room.playing is None else GAMES[room.playing].view(room.game, at),
+        game=None if room.playing is None else GAMES[room.playing].view(room.game, game_time(room, at)),
         results=tuple(
             ResultView(
                 result.number,
@@ -125,4 +132,4 @@ def public_view(room: Room, for_player: str | None = None, *, at: int | None = N
 
 def live_view(room: Room, at: int) -> dict[str, Any] | None:
     """Return the state that changes between events, such as race positions, at time ``at``. None if there is none."""
-    return None if room.playing is None else GAMES[room.playing].live(room.game, at)
+    return None if room.playing is None else GAMES[room.playing].live(room.game, game_time(room, at))

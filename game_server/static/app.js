@@ -1,6 +1,7 @@
 // The page's entry point. It chooses a screen from the server's view of the room, which is the only game state.
 
-import { asked, cup, h, nameOf, toast } from "/dom.js";
+import { linkedCode } from "/codes.js";
+import { asked, cup, dismissQuestion, h, nameOf, toast } from "/dom.js";
 import { home, saucer } from "/home.js";
 import { lobby } from "/lobby.js";
 import { cards } from "/cards.js";
@@ -8,11 +9,11 @@ import { race } from "/race.js";
 import { scoreboard } from "/scoreboard.js";
 import { roulette } from "/roulette.js";
 import { GameConnection } from "/seat.js";
+import { announceChanges, showState } from "/notices.js";
+import { blockUntilQuiet, ignoreLeftoverTaps } from "/taps.js";
 import { say, sayError } from "/words.js";
 
 const root = document.getElementById("screen");
-const badge = document.getElementById("connection");
-const trouble = document.getElementById("trouble");
 const code = document.getElementById("room-code");
 const foot = document.getElementById("foot");
 const flying = document.getElementById("stickers");
@@ -22,15 +23,27 @@ const game = {
   connection,
   room: null,
   me: null,
+  /** Why the player is back on the home screen, as a key in words.js. */
+  notice: null,
   act,
+  /** How many milliseconds remain of the countdown after an outage. */
+  get pausedFor() { return Math.max(0, (this.room?.resumes ?? 0) - connection.now()); },
   get isHost() { return this.room?.players.some((player) => player.host && player.id === this.me) ?? false; },
   player(id) { return this.room?.players.find((player) => player.id === id); },
 };
 
 const GAMES = { cards: ["cards", cards], racing: ["race", race] };
 
+const GONE = { kicked: "kicked", away: "awayTooLong", left: "leftRoom", over: "over", unknown: "noSeat" };
+
 let shown = null;
 let shownKey = "";
+let shownStatus;
+let countdown = null;
+/** True until we know what has become of the seat that the page was opened with. */
+let isReturning = Boolean(connection.seat);
+/** The code in the link that the player opened, if it leads to another room than the saved seat's. */
+let invitation = isReturning && linkedCode() !== connection.seat.code ? linkedCode() : null;
 
 function screenOf(room) {
   if (!room) return connection.seat ? ["arriving", arriving] : ["home", home];
@@ -47,7 +60,7 @@ function unknown() {
 
 /** The screen shown while entering a room with a saved token. */
 function arriving() {
-  const giveUp = () => { connection.forget(); history.replaceState(null, "", "/"); render(); };
+  const giveUp = () => { connection.forget(); goHome(); };
   return { element: h("section.arriving", null, saucer(), h("h1", null, connection.seat.code), h("p.lead", null, say("arriving")), h("button.link", { type: "button", onclick: giveUp }, say("elsewhere"))) };
 }
 
@@ -56,6 +69,12 @@ function render() {
   code.hidden = !game.room;
   code.textContent = game.room?.code ?? "";
   foot.hidden = !game.room || game.room.status === "DONE";
+  if (game.room?.status !== shownStatus) {
+    // The cost of leaving changes when the game starts or ends, so an open question would be out of date.
+    if (shownStatus === "READY" || foot.hidden) dismissQuestion();
+    shownStatus = game.room?.status;
+    ignoreLeftoverTaps();
+  }
   if (key !== shownKey) {
     shown?.stop?.();
     shownKey = key;
@@ -67,6 +86,25 @@ function render() {
     scrollTo(0, 0);
   }
   shown.update?.(game.room);
+  showState(game);
+  clearTimeout(countdown);
+  if (game.pausedFor) countdown = setTimeout(render, game.pausedFor % 1000 + 1);
+}
+
+function show(room) {
+  if (game.room) announceChanges(game.room, room, game.me);
+  game.room = room;
+  render();
+}
+
+/** Show the home screen. A pending invitation, or else `code`, is filled in. */
+function goHome(notice = null, code = null) {
+  history.replaceState(null, "", `/${invitation ?? code ?? ""}`);
+  game.room = game.me = invitation = null;
+  game.notice = notice;
+  isReturning = false;
+  shownKey = "";
+  render();
 }
 
 /** Send a player's action. If it fails, show the error and return null. */
@@ -79,17 +117,18 @@ async function act(message) {
   }
 }
 
-async function leave() {
-  const detail = say(game.room.status === "READY" ? "sureLobby" : "sureGame");
-  if (await asked(say("sure"), detail, say("yes"), say("stay"))) act({ op: "leave" });
-}
-
-function showState() {
-  badge.dataset.state = connection.state;
-  badge.textContent = say(connection.state);
-  trouble.hidden = connection.state !== "stopped" && (!game.room || !["closed", "stalled"].includes(connection.state));
-  if (!trouble.hidden) trouble.textContent = say(`${connection.state}Long`);
-  document.body.classList.toggle("offline", ["closed", "stopped"].includes(connection.state));
+/** Ask before leaving, and again if the game starts in the meantime. Resolves to true if the player has left. */
+async function leave(question, inLobby = game.room.status === "READY") {
+  const answer = await asked(question, say(inLobby ? "sureLobby" : "sureGame"), say("yes"), say("stay"));
+  if (answer === false || !game.room || game.room.status === "DONE") return false;
+  try {
+    if (answer) return Boolean(await connection.ask({ op: "leave" }, inLobby ? { lobby_only: true } : null));
+  } catch (error) {
+    if (error.code !== "too_late") { toast(sayError(error.code), "bad"); return false; }
+  }
+  // The player's finger may already be on its way to confirm the earlier question.
+  blockUntilQuiet();
+  return leave(question, false);
 }
 
 /** Animate a player's emote across the screen. */
@@ -100,43 +139,38 @@ function fly(player, text) {
   setTimeout(() => element.remove(), 3200);
 }
 
-connection.addEventListener("state", showState);
+connection.addEventListener("state", () => { shown.update?.(game.room); showState(game); });
 connection.addEventListener("waiting", () => { toast(say("waiting")); render(); });
-connection.addEventListener("welcome", ({ detail }) => {
-  game.me = detail.room.you;
-  game.room = detail.room;
-  history.replaceState(null, "", `/${detail.room.code}`);
-  render();
-  showState();
+connection.addEventListener("welcome", async ({ detail: { room } }) => {
+  const wasReturning = isReturning;
+  isReturning = false;
+  if (wasReturning && room.status === "DONE" && linkedCode() !== room.code) {
+    // Only the room's own link shows a finished game again.
+    connection.forget();
+    return goHome();
+  }
+  game.me = room.you;
+  history.replaceState(null, "", `/${room.code}`);
+  show(room);
+  if (wasReturning && invitation && !await leave(say("switchRoom", room.code, invitation))) invitation = null;
 });
 connection.addEventListener("event", ({ detail }) => {
   if (!game.me) return;
-  game.room = detail.room;
-  if (detail.type === "player.emoted") {
-    const who = game.player(detail.data.player);
-    if (who) fly(who, detail.data.emote);
-  }
-  render();
+  if (JSON.stringify(detail.room) !== JSON.stringify({ ...game.room, you: null })) show(detail.room);
+  const who = detail.type === "player.emoted" && game.player(detail.data.player);
+  if (who) fly(who, detail.data.emote);
 });
 connection.addEventListener("live", ({ detail }) => shown?.live?.(detail));
-connection.addEventListener("gone", ({ detail }) => {
-  const words = { kicked: "kicked", away: "awayTooLong", left: "leftRoom", over: "over" };
+connection.addEventListener("gone", ({ detail: { why, code } }) => {
   // Keep showing a finished room's last screen, because it says who pays.
-  if (detail.why === "over" && game.room?.status === "DONE") return;
-  game.room = game.me = null;
-  history.replaceState(null, "", "/");
-  toast(say(words[detail.why] ?? "over"));
-  render();
-  showState();
+  if (game.room?.status === "DONE" && why !== "left") return;
+  // A player who came for another room, or for a new one, needn't hear that an old room has closed.
+  const isOldNews = isReturning && linkedCode() !== code && (invitation || why === "over");
+  goHome(isOldNews ? null : GONE[why], why === "away" ? code : null);
 });
 
 foot.append(
   h("div.says", { role: "group", "aria-label": say("say") }, say("stickers").split("|").map((word) =>
     h("button.small", { type: "button", onclick: () => act({ op: "emote", emote: word }) }, word))),
-  h("button.link", { type: "button", id: "leave", onclick: leave }, say("leave")));
-showState();
-if (connection.seat && location.pathname.length > 1 && location.pathname.slice(1).toUpperCase() !== connection.seat.code) {
-  // The player opened a link to a different room, so discard the saved seat.
-  connection.forget();
-}
+  h("button.link", { type: "button", id: "leave", onclick: () => leave(say("sure")) }, say("leave")));
 render();

@@ -1,7 +1,7 @@
 // The card game screen. In each round, a player picks one of nine cards, which adds to or multiplies the score.
 
 import { clock } from "/clock.js";
-import { colorOf, cup, h, nameOf, swap } from "/dom.js";
+import { absence, colorOf, cup, h, nameOf, swap } from "/dom.js";
 import { say } from "/words.js";
 
 export function cards(game) {
@@ -33,7 +33,8 @@ export function cards(game) {
     const mine = owners.includes(game.me);
     const playing = game.me in held;
     title.textContent = say("round", Math.max(1, round), rounds);
-    hint.textContent = say(!picking ? (round ? "revealed" : "getSet") : !playing ? "watch" : mine ? "picked" : "pick");
+    const paused = game.connection.state === "stalled" || game.pausedFor > 0;
+    hint.textContent = say(paused ? "paused" : !picking ? (round ? "revealed" : "getSet") : !playing ? "watch" : mine ? "picked" : "pick");
     rules.hidden = round > 0;
     table.classList.toggle("asleep", !picking && !round);
     table.classList.toggle("yours", picking && playing && !mine);
@@ -46,14 +47,14 @@ export function cards(game) {
       button.classList.toggle("minus", Boolean(card) && card[1] < 0);
       button.classList.toggle("mine", owners[index] === game.me);
       button.classList.toggle("nobodys", Boolean(card) && !player);
-      button.disabled = !picking || mine || Boolean(player);
+      button.disabled = !picking || game.pausedFor > 0 || mine || Boolean(player);
       button.style.setProperty("--seat", player ? colorOf(room, player.id) : "transparent");
       owner.replaceChildren(...(player ? [nameOf(player)] : []));
       button.setAttribute("aria-label", `${index + 1}: ${card ? textOf(card) : say("face")} ${player ? player.name : ""}`);
     });
     swap(hands, room.players.filter((player) => player.id in held).map((player) => h("li", { style: { "--seat": colorOf(room, player.id) }, className: player.id === game.me ? "me" : "" },
-      cup(room, player.id), nameOf(player),
-      h("span.held", null, held[player.id].map((card) => h("span.chip", { className: card[0] }, textOf(card)))),
+      cup(room, player.id),
+      h("span.hand", null, nameOf(player), absence(player), h("span.held", null, held[player.id].map((card) => h("span.chip", { className: card[0] }, textOf(card))))),
       h("span.sum", null, held[player.id].length ? say("total", points(held[player.id])) : "–"))));
   }
   return { element, update, stop: time.stop };

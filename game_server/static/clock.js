@@ -11,8 +11,8 @@ export function clock(game) {
   const element = h("div.clock", { role: "timer" }, fill, text);
   function tick() {
     const { ends, began } = game.room ?? {};
-    // A phase can't end during a Redis outage, so pause the bar.
-    const left = ends == null || game.connection.state === "stalled" ? null : Math.max(0, ends - game.connection.now());
+    // A phase can't end during a Redis outage, so hide the bar. It stands still during the countdown that follows.
+    const left = ends == null || game.connection.state === "stalled" ? null : Math.max(0, ends - game.connection.now() - game.pausedFor);
     element.classList.toggle("idle", left == null);
     element.classList.toggle("hurry", left != null && left < HURRY);
     if (left != null) {

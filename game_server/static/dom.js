@@ -1,5 +1,7 @@
 // DOM helpers. They insert strings as text nodes, so player input is never parsed as HTML.
 
+import { say } from "/words.js";
+
 const SVG = "http://www.w3.org/2000/svg";
 
 /** Create an element: `h("p.lead", { title: "…" }, "text", node)`. Properties starting with "on" are listeners. */
@@ -44,7 +46,22 @@ export function swap(parent, ...children) {
 }
 
 /** Render a player's name in <bdi>, so that right-to-left names don't reorder the surrounding text. */
-export function nameOf(player) { return h("bdi.name", null, player?.name ?? "?"); }
+export function nameOf(player) {
+  const name = player?.name ?? "?";
+  // Style sheets use --ems to shrink a long name until it fits.
+  return h("bdi.name", { style: { "--ems": String(emsOf(name)) } }, name);
+}
+
+const ruler = document.createElement("canvas").getContext("2d");
+ruler.font = `bold 100px ${getComputedStyle(document.documentElement).fontFamily}`;
+
+/** Return the width of bold text, as a multiple of its font size. */
+export function emsOf(text) { return ruler.measureText(text).width / 100; }
+
+/** Render a tag for a player who has left or is away. Return null for everyone else. */
+export function absence(player) {
+  return player.left || !player.connected ? h("span.tag.away", null, say(player.left ? "left" : "away")) : null;
+}
 
 /** Render a name for a heading. Only Latin names use the heading font, so that no name mixes two fonts. */
 export function headline(player) {
@@ -64,16 +81,13 @@ export function colorOf(room, id) {
 
 const letters = "Segmenter" in Intl ? new Intl.Segmenter() : null;
 
-/** Return the first `count` visible characters. If `count` is above 1, an ellipsis marks a truncated name. */
-export function initials(name, count = 1) {
-  const all = letters ? Array.from(letters.segment(name), (one) => one.segment) : [...name];
-  return all.slice(0, count).join("") + (count > 1 && all.length > count ? "…" : "");
-}
+/** Split a name into its visible characters. */
+export function lettersOf(name) { return letters ? Array.from(letters.segment(name), (one) => one.segment) : [...name]; }
 
 /** Render a player's avatar: a cup seen from above, with the player's color and initial. */
 export function cup(room, id) {
   const player = room.players.find((one) => one.id === id);
-  return h("span.cup", { style: { "--seat": colorOf(room, id) }, "aria-hidden": "true" }, h("span", null, initials(player?.name ?? "?")));
+  return h("span.cup", { style: { "--seat": colorOf(room, id) }, "aria-hidden": "true" }, h("span", null, lettersOf(player?.name ?? "?")[0]));
 }
 
 /** Format a value in units of 0.01% as a percentage. */
@@ -87,11 +101,11 @@ export function toast(text, kind = "") {
   setTimeout(() => element.remove(), 4000);
 }
 
-/** Show a confirmation dialog. Resolves to true if the player chooses `yes`. */
+/** Show a confirmation dialog. Resolves to true for `yes`, false for `no`, or null after `dismissQuestion`. */
 export function asked(question, detail, yes, no) {
   return new Promise((resolve) => {
     const close = (answer) => () => { dialog.close(); dialog.remove(); resolve(answer); };
-    const dialog = h("dialog.card", { oncancel: close(false) },
+    const dialog = h("dialog.card", { oncancel: close(false), ondismiss: close(null) },
       h("h2", null, question), h("p", null, detail),
       h("div.row", null,
         h("button.grow", { type: "button", onclick: close(false), autofocus: true }, no),
@@ -100,3 +114,5 @@ export function asked(question, detail, yes, no) {
     dialog.showModal();
   });
 }
+
+export function dismissQuestion() { document.querySelector("dialog")?.dispatchEvent(new Event("dismiss")); }

@@ -1,21 +1,36 @@
 // The home screen: create a room, or join one by code or link.
 
+import { codeIn, isBrokenLink, linkedCode } from "/codes.js";
 import { h, svg, toast } from "/dom.js";
 import { say, sayError } from "/words.js";
 
 const NAME = "zzol.name";
 
 export function home(game) {
-  const linked = /^\/[A-Za-z0-9]{4}$/.test(location.pathname) ? location.pathname.slice(1).toUpperCase() : "";
+  const linked = linkedCode() ?? "";
+  const notice = game.notice ?? (isBrokenLink() ? "brokenLink" : null);
+  const hint = h("p.problem", { id: "code-hint", role: "alert", hidden: true });
   const name = h("input", { id: "name", name: "name", maxLength: 20, autocomplete: "nickname", required: true, value: recall(), placeholder: say("namehint"), enterKeyHint: "go" });
-  const code = h("input.codes", { id: "code", name: "code", maxLength: 6, autocomplete: "off", autocapitalize: "characters", spellcheck: false, placeholder: "ABCD", value: linked, enterKeyHint: "go" });
+  const code = h("input.codes", { id: "code", name: "code", "aria-describedby": "code-hint", autocomplete: "off", autocapitalize: "characters", spellcheck: false, placeholder: "ABCD", value: linked, enterKeyHint: "go" });
   const create = h("button.wide", { type: "button", id: "create", className: linked ? "" : "primary", onclick: () => enter(() => game.connection.create(name.value)) }, say(linked ? "orNew" : "create"));
   const join = h("button", { type: "submit", id: "join", className: linked ? "primary" : "" }, say("join"));
-  const byCode = h("div.bycode", null, h("label", { htmlFor: "code" }, say(linked ? "invited" : "orJoin")), h("div.row", null, code, join));
+  const byCode = h("div.bycode", null, h("label", { htmlFor: "code" }, say(linked ? "invited" : "orJoin")), h("div.row", null, code, join), hint);
+  code.addEventListener("input", ({ inputType }) => {
+    hint.hidden = true;
+    if (inputType === "insertFromPaste") code.value = codeIn(code.value) ?? code.value;
+  });
+  // Without a code, Enter in the name field means the highlighted button, which creates a room.
+  name.addEventListener("keydown", (event) => {
+    if (event.key === "Enter" && !event.isComposing && !linked && !code.value.trim()) { event.preventDefault(); create.click(); }
+  });
   const form = h("form.card.entry", {
     onsubmit: (event) => {
       event.preventDefault();
-      enter(() => code.value.trim() ? game.connection.join(code.value, name.value) : game.connection.create(name.value));
+      const wanted = codeIn(code.value);
+      if (wanted) return enter(() => game.connection.join(wanted, name.value));
+      hint.textContent = say(code.value.trim() ? "badCode" : "needCode");
+      hint.hidden = false;
+      code.focus();
     },
   },
     h("div.field", null, h("label", { htmlFor: "name" }, say("name")), name),
@@ -31,6 +46,7 @@ export function home(game) {
   }
 
   const element = h("section.home", null,
+    notice && h("p.notice", { role: "alert" }, say(notice)),
     h("div.poster", null, saucer(), h("h1.huge", null, h("span", null, say("title1")), " ", h("span", null, say("title2"))), h("p.lead", null, say("lead"))),
     form,
     h("ol.steps", null, ["step1", "step2", "step3"].map((step) => h("li", null, h("span", null, say(step))))));

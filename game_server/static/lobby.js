@@ -1,6 +1,6 @@
 // The lobby screen: the players, their readiness and the room's settings.
 
-import { colorOf, cup, h, nameOf, swap, toast } from "/dom.js";
+import { absence, colorOf, cup, h, nameOf, swap, toast } from "/dom.js";
 import { say } from "/words.js";
 
 const SEATS = 9;
@@ -9,7 +9,7 @@ export function lobby(game) {
   const players = h("ul.players");
   const tools = h("div.tools");
   const go = h("button.primary.wide", { type: "button" });
-  const options = h("div.options");
+  const options = houseRules(game);
   const hint = h("p.lead", { role: "status" });
   const big = h("p.bigcode");
   const share = h("button", {
@@ -23,12 +23,12 @@ export function lobby(game) {
     },
   }, say("copy"));
   const qr = h("img.qr", { alt: say("qr"), width: 148, height: 148 });
-  const rules = h("details.card.rules", null, h("summary", null, say("settings")), options);
+  const rules = h("details.card.rules", null, h("summary", null, say("settings")), options.element);
   const element = h("section.lobby", null,
     h("div.ticket", null,
       h("div.stub", null, h("h1.small", null, say("lobby")), big, h("p.quiet", null, say("share")), share),
       h("div.torn"), h("div.scan", null, qr)),
-    h("div.card.seats", null, h("h2", null, say("table"), h("span.count")), players, tools, hint, h("div.actions", null, go)),
+    h("div.card.seats", null, h("h2", null, say("table"), h("span.count")), h("div.actions", null, go), hint, players, tools),
     rules);
   const count = element.querySelector(".count");
   // The ID of the player whom the host has selected.
@@ -50,25 +50,26 @@ export function lobby(game) {
       h("span.about", null, nameOf(game.player(picked))),
       h("button.small", { type: "button", id: "make-host", onclick: () => choose({ op: "host" }) }, say("makeHost")),
       h("button.small.bad", { type: "button", id: "kick", onclick: () => choose({ op: "kick" }) }, say("kick"))]);
-    const waiting = room.players.some((player) => !player.host && !player.ready);
+    const waiting = room.players.some((player) => !player.host && !player.ready && player.connected);
+    const away = room.players.some((player) => !player.host && !player.connected);
     const few = room.players.length < 2;
-    hint.textContent = say(few ? "needTwo" : game.isHost ? (waiting ? "waitReady" : "allReady") : me?.ready ? "waitHost" : "pressReady");
+    hint.textContent = say(few ? "needTwo" : game.isHost ? (waiting ? "waitReady" : away ? "someAway" : "allReady") : me?.ready ? "waitHost" : "pressReady");
     go.id = game.isHost ? "start" : "ready";
     go.disabled = game.isHost && (few || waiting);
     go.textContent = say(game.isHost ? "start" : me?.ready ? "notReady" : "ready");
     go.classList.toggle("primary", game.isHost || !me?.ready);
-    showOptions(room);
+    options.update(room);
   }
 
   function seat(room, player) {
     const mine = player.id === game.me;
     const face = [cup(room, player.id), nameOf(player)];
-    const tags = [mine && h("span.tag", null, say("you")), player.host && h("span.tag.host", null, say("host")), !player.connected && h("span.tag.away", null, say("away"))].filter(Boolean);
+    const tags = [mine && h("span.tag", null, say("you")), player.host && h("span.tag.host", null, say("host")), absence(player)].filter(Boolean);
     const state = player.host ? null : h("span.stamp", { className: player.ready ? "on" : "" }, say(player.ready ? "isReady" : "isNotReady"));
     const manage = game.isHost && !mine;
     return h("li", { style: { "--seat": colorOf(room, player.id) }, className: player.connected ? "" : "gone" },
       manage
-        ? h("button.who", { type: "button", "data-key": player.id, "aria-expanded": String(picked === player.id), "aria-label": say("manage", player.name), onclick: () => { picked = picked === player.id ? null : player.id; update(game.room); } }, face)
+        ? h("button.who", { type: "button", "data-key": player.id, "aria-expanded": String(picked === player.id), "aria-label": say("manage", player.name), onclick: () => { picked = picked === player.id ? null : player.id; update(game.room); tools.scrollIntoView({ block: "nearest" }); } }, face)
         : h("span.who", null, face),
       h("span.tags", null, tags, state));
   }
@@ -80,28 +81,40 @@ export function lobby(game) {
     update(game.room);
   }
 
-  function showOptions(room) {
-    const { weight, rounds, games } = room.settings;
-    const change = (message) => game.act({ op: "settings", ...message });
-    swap(options,
-      h("label", null, h("span", null, say("rounds")), select("rounds", [1, 2, 3, 4, 5], rounds, (value) => change({ rounds: Number(value) }))),
-      h("label", null, h("span", null, say("weight")), select("weight", [10, 30, 50, 70, 90], weight, (value) => change({ weight: Number(value) }), (value) => `${value} %`)),
-      h("fieldset", { disabled: !game.isHost }, h("legend", null, say("games")),
-        room.playable.map((name) => h("label.check", null,
-          h("input", {
-            type: "checkbox", "data-key": `game-${name}`, checked: games.includes(name),
-            onchange: (event) => {
-              const wanted = room.playable.filter((other) => other === name ? event.target.checked : games.includes(other));
-              if (wanted.length) change({ games: wanted }); else event.target.checked = true;
-            },
-          }), say(name)))));
-  }
-
-  function select(key, values, present, changed, text = String) {
-    const all = values.includes(present) ? values : [...values, present].sort((a, b) => a - b);
-    return h("select", { "data-key": key, disabled: !game.isHost, onchange: (event) => changed(event.target.value) },
-      all.map((value) => h("option", { value, selected: value === present }, text(value))));
-  }
-
   return { element, update };
+}
+
+/** The room's settings. The controls are updated in place, because replacing one would close its open picker. */
+function houseRules(game) {
+  const change = async (message) => { if (!await game.act({ op: "settings", ...message }) && game.room) update(game.room); };
+  const rounds = choice("rounds", [1, 2, 3, 4, 5], String);
+  const weight = choice("weight", [10, 30, 50, 70, 90], (value) => `${value} %`);
+  const boxes = game.room.playable.map((name) => h("input", { type: "checkbox", value: name, "data-key": `game-${name}` }));
+  const games = h("fieldset", {
+    onchange: (event) => {
+      const wanted = boxes.filter((box) => box.checked).map((box) => box.value);
+      if (wanted.length) change({ games: wanted }); else event.target.checked = true;
+    },
+  }, h("legend", null, say("games")), boxes.map((box) => h("label.check", null, box, say(box.value))));
+
+  function choice(key, values, text) {
+    const option = (value) => h("option", { value }, text(value));
+    const select = h("select", { "data-key": key, onchange: () => change({ [key]: Number(select.value) }) }, values.map(option));
+    function show(value) {
+      // Another client may have chosen a value that this page doesn't offer.
+      if (![...select.options].some((one) => one.value === String(value))) select.append(option(value));
+      if (select.value !== String(value)) select.value = value;
+      select.disabled = !game.isHost;
+    }
+    return { element: h("label", null, h("span", null, say(key)), select), show };
+  }
+
+  function update({ settings }) {
+    rounds.show(settings.rounds);
+    weight.show(settings.weight);
+    games.disabled = !game.isHost;
+    for (const box of boxes) box.checked = settings.games.includes(box.value);
+  }
+
+  return { element: h("div.options", null, rounds.element, weight.element, games), update };
 }

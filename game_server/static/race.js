@@ -1,7 +1,7 @@
 // The race screen. Taps are batched into at most five messages per second. Positions arrive ten times per second.
 
 import { clock } from "/clock.js";
-import { colorOf, cup, h, nameOf } from "/dom.js";
+import { absence, colorOf, cup, h, nameOf, swap } from "/dom.js";
 import { say } from "/words.js";
 
 const GATHER = 220;
@@ -14,8 +14,8 @@ export function race(game) {
   const lanes = h("ol.lanes");
   const count = h("span.countdown", { "aria-hidden": "true" });
   const button = h("button.tap", { type: "button", id: "tap" }, h("span", null, say("tap")));
-  const zone = h("div.tapzone", null, button, h("p.quiet", null, say("tapHint")));
-  const element = h("section.race", null, h("div.top", null, time.element, title, rules), h("div.counter", null, lanes, count), zone);
+  const zone = h("div.tapzone", null, rules, button, h("p.quiet", null, say("tapHint")));
+  const element = h("section.race", null, h("div.top", null, time.element, title), h("div.counter", null, lanes, count), zone);
   const rows = new Map();
   let taps = 0;
   let last = 0;
@@ -38,8 +38,8 @@ export function race(game) {
   document.addEventListener("keydown", key);
   const timer = setInterval(() => {
     const start = game.room?.game?.start;
-    const left = start == null ? 0 : Math.ceil((start - game.connection.now()) / 1000);
-    const digit = left > 0 && left <= COUNTDOWN ? String(left) : "";
+    const left = start == null ? 0 : Math.ceil(Math.max(start - game.connection.now(), game.pausedFor) / 1000);
+    const digit = left > 0 && left <= COUNTDOWN && game.connection.state === "open" ? String(left) : "";
     if (count.textContent !== digit) { count.textContent = digit; count.classList.toggle("even"); }
     if (!taps || performance.now() - last < GATHER) return;
     last = performance.now();
@@ -53,19 +53,28 @@ export function race(game) {
       if (!(player.id in racers) || rows.has(player.id)) continue;
       const runner = h("span.runner", null, cup(room, player.id));
       const speed = h("span.speed");
-      lanes.append(h("li", { style: { "--seat": colorOf(room, player.id) }, className: player.id === game.me ? "me" : "" }, h("span.lane", null, nameOf(player), runner), speed));
+      lanes.append(h("li", { style: { "--seat": colorOf(room, player.id) }, className: player.id === game.me ? "me" : "" }, h("span.racer", null, nameOf(player)), h("span.lane", null, runner), speed));
       rows.set(player.id, { runner, speed });
     }
-    lanes.classList.toggle("many", rows.size > 6);
-    const running = game.connection.now() >= start - 50 && room.ends != null;
+    element.style.setProperty("--racers", String(rows.size));
+    const hasStarted = game.connection.now() >= start - 50;
+    const running = hasStarted && !game.pausedFor;
     place(racers, length, running);
     const mine = racers[game.me];
     const off = !mine || mine[2] != null || !running;
     const held = document.activeElement === button;
     button.disabled = off;
     if (held && off) document.getElementById("screen").focus({ preventScroll: true });
-    rules.hidden = running;
-    title.textContent = !mine ? say("watch") : mine[2] != null ? say("finished", (mine[2] / 1000).toFixed(2)) : running ? say("go") : say("getSet");
+    rules.hidden = hasStarted || game.connection.state !== "open" || game.pausedFor > 0;
+    const text = titleOf(mine, running);
+    if (title.textContent !== text) title.textContent = text;
+  }
+
+  function titleOf(mine, running) {
+    const { state } = game.connection;
+    if (state !== "open") return say(state === "stalled" ? "racePaused" : "raceOffline");
+    if (!mine) return say("watch");
+    return mine[2] != null ? say("finished", (mine[2] / 1000).toFixed(2)) : say(running ? "go" : "getSet");
   }
 
   function place(racers, length, running) {
@@ -75,8 +84,9 @@ export function race(game) {
       row.runner.style.setProperty("--at", String(position / length));
       row.runner.style.setProperty("--fast", String(running && finish == null ? Math.min(1, (speed - 3) / 40) : 0));
       row.runner.classList.toggle("home", finish != null);
-      const said = finish != null ? (finish / 1000).toFixed(2) : running ? String(speed) : "";
-      if (row.speed.textContent !== said) row.speed.textContent = said;
+      const tag = finish == null ? absence(game.player(id)) : null;
+      const said = tag?.textContent ?? (finish != null ? (finish / 1000).toFixed(2) : running ? String(speed) : "");
+      if (row.speed.textContent !== said) swap(row.speed, tag ?? said);
     }
   }
 

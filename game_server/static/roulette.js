@@ -1,11 +1,12 @@
 // The wheel screen. Slices reflect the real probabilities. The final spin stops on the payer and reveals the bill.
 
 import { clock } from "/clock.js";
-import { colorOf, cup, h, headline, initials, nameOf, percent, svg, swap } from "/dom.js";
+import { absence, colorOf, cup, emsOf, h, headline, lettersOf, nameOf, percent, svg, swap } from "/dom.js";
 import { say, sayAround } from "/words.js";
 
 const LONGEST_SPIN = 7000;
-const LABEL = 56;
+/** The room for a name between the hub and the rim, and its font size if it fits, in the wheel's units. */
+const LABEL = { length: 58, center: 63, size: 11.5 };
 const BEANS = 18;
 
 export function roulette(game) {
@@ -43,7 +44,7 @@ export function roulette(game) {
     const sorted = [...room.players].sort((a, b) => (b.probability ?? 0) - (a.probability ?? 0));
     const most = Math.max(1, ...room.players.map((player) => player.probability ?? 0));
     swap(legend, sorted.map((player) => h("li", { style: { "--seat": colorOf(room, player.id), "--part": String((player.probability ?? 0) / most) }, className: [player.id === payer?.id ? "payer" : "", player.id === game.me ? "me" : ""].join(" ") },
-      cup(room, player.id), nameOf(player), player.left && h("span.tag.away", null, say("left")), h("span.chance", null, percent(player.probability ?? 0)))));
+      cup(room, player.id), h("span.hand", null, nameOf(player), (player.left || !over) && absence(player)), h("span.chance", null, percent(player.probability ?? 0)))));
     element.classList.toggle("over", over);
     element.classList.toggle("mine", payer?.id === game.me);
     bill.hidden = !payer;
@@ -59,7 +60,8 @@ export function roulette(game) {
       lead.textContent = say("nobody");
     } else {
       title.textContent = say(room.next_game ? "wheel" : "wheelNow");
-      lead.replaceChildren(...(game.isHost || room.next_game ? [say("wheelLead")] : sayAround("wheelHost", nameOf(room.players.find((player) => player.host)))));
+      const host = room.players.find((player) => player.host);
+      lead.replaceChildren(...(game.isHost || room.next_game ? [say("wheelLead")] : sayAround(host.connected ? "wheelHost" : "wheelAway", nameOf(host))));
     }
     next.hidden = !over && (!game.isHost || hasStopped === false);
     next.textContent = over ? say("again") : room.next_game ? say("nextGame", say(room.next_game)) : say("spin");
@@ -95,17 +97,13 @@ export function roulette(game) {
       slice.style.setProperty("--seat", colorOf(room, player.id));
       const middle = from + share / 2;
       from += share;
-      if (share < 0.035) return [slice];
+      if (share < 0.02) return [slice];
       // Align the label with the radius, flipping it if it would be upside down before the spin.
       const flip = middle > 0.5;
-      const label = svg("text", { transform: `rotate(${middle * 360 - 90 + (flip ? 180 : 0)}) translate(${flip ? -68 : 68} 0)` });
-      label.textContent = initials(player.name, 6);
+      const label = svg("text", { transform: `rotate(${middle * 360 - 90 + (flip ? 180 : 0)}) translate(${flip ? -LABEL.center : LABEL.center} 0)` });
+      write(label, player.name, share);
       return [slice, label];
     }), svg("circle.rim", { r: 100 }));
-    for (const label of disc.querySelectorAll("text")) {
-      const long = label.getComputedTextLength();
-      if (long > LABEL) label.style.fontSize = `${11.5 * LABEL / long}px`;
-    }
   }
 
   /** Spin until the middle of the payer's slice is under the pointer (the spoon). */
@@ -137,6 +135,15 @@ export function roulette(game) {
     fallbackTimer = setTimeout(stop, LONGEST_SPIN);
   }
   return { element, update, stop: () => { clearTimeout(fallbackTimer); time.stop(); } };
+}
+
+/** Write a whole name on its slice. A very long name takes two lines, if the slice is wide enough for them. */
+function write(label, name, share) {
+  const letters = lettersOf(name);
+  const half = Math.ceil(letters.length / 2);
+  const lines = emsOf(name) > 7.5 && share > 0.09 ? [letters.slice(0, half).join(""), letters.slice(half).join("")] : [name];
+  label.style.fontSize = `${Math.min(lines.length > 1 ? 9 : LABEL.size, share * 220, LABEL.length / Math.max(...lines.map(emsOf)))}px`;
+  label.append(...lines.map((line, index) => svg("tspan", { x: 0, y: `${index - (lines.length - 1) / 2}em` }, line)));
 }
 
 /** Create the coffee bean confetti shown when the payer is revealed. */

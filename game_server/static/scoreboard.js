@@ -1,7 +1,7 @@
 // The scoreboard screen: the last minigame's rankings, and how they changed the odds of paying.
 
 import { clock } from "/clock.js";
-import { colorOf, cup, h, headline, nameOf, percent, swap } from "/dom.js";
+import { absence, colorOf, cup, h, headline, nameOf, percent, swap } from "/dom.js";
 import { say, sayAround } from "/words.js";
 
 export function scoreboard(game) {
@@ -21,10 +21,15 @@ export function scoreboard(game) {
     best.replaceChildren(...(first.length > 1 ? [say("bestTie")] : sayAround("best", headline(game.player(first[0].player)))));
     swap(list, lines.map((line, index) => h("li", { style: { "--seat": colorOf(room, line.player), "--delay": `${(lines.length - index) * 110}ms` }, className: line.player === game.me ? "me" : "" },
       h("span.place", null, String(line.place)), cup(room, line.player),
-      h("span.both", null, nameOf(game.player(line.player)), h("span.score", null, result.game === "racing" ? say("seconds", (line.score / 1e6).toFixed(2)) : say("total", String(line.score).replace("-", "−")))),
+      h("span.both", null, nameOf(game.player(line.player)), h("span.score", null, scoreOf(result.game, line.score)), absence(game.player(line.player))),
       h("span.chance", null, percent(line.probability), h("small", { className: line.change > 0 ? "worse" : line.change < 0 ? "better" : "" },
         line.change === 0 ? "±0" : `${line.change > 0 ? "▲" : "▼"} ${percent(Math.abs(line.change))}`)))));
     next.hidden = !game.isHost;
   }
   return { element, update, stop: time.stop };
+}
+
+function scoreOf(game, score) {
+  if (game !== "racing") return say("total", String(score).replace("-", "−"));
+  return score < 0 ? say("unfinished") : say("seconds", (score / 1e6).toFixed(2));
 }

@@ -4,8 +4,17 @@ import { Connection } from "/connection.js";
 
 const VERSION = 2;
 const KEY = "zzol.seat";
+const SECRET_KEY = "zzol.secret";
 /** A join link can include the room's shard, so that a guest's first connection reaches the right server. */
-const LINKED_SHARD = /^\?shard=\d+$/.test(location.search) ? Number(location.search.split("=")[1]) : null;
+const LINKED_SHARD = /^\?shard=\d/.test(location.search) ? parseInt(location.search.split("=")[1], 10) : null;
+
+// A dead signal doesn't close the socket, so the page keeps asking for the time. In milliseconds:
+/** The time between a response and the next probe. */
+const PROBE_INTERVAL = 1500;
+/** Warn the player if a probe takes this long. */
+const SILENT_AFTER = 2500;
+/** Give up on the socket after this much more silence. */
+const RECONNECT_AFTER = 5000;
 
 /** Extract the name that prefixes a game error's message. Errors from the hub map to generic names. */
 const nameOf = ({ code, message, temporary }) => (code === 111 ? "rate" : /^\w+(?=:)/.exec(message)?.[0] ?? (temporary ? "unavailable" : "internal"));
@@ -13,34 +22,43 @@ const nameOf = ({ code, message, temporary }) => (code === 111 ? "rate" : /^\w+(
 /** Emits "state", "waiting", "welcome", "event", "live" and "gone". */
 export class GameConnection extends EventTarget {
   seat = load();
-  #offset = 0; #stalled = false; #timer; #shard = this.seat?.shard ?? LINKED_SHARD;
-  #hub = new Connection(
-    () => `${location.origin.replace("http", "ws")}/ws${this.query}`,
-    { onState: () => { this.#emit("state"); this.#askTime(); this.#renew(); } });
+  #offset = null; #stalled = false; #silent = false; #subscribed = false; #isPlaying = false; #timer;
+  #shard = this.seat?.shard ?? LINKED_SHARD;
+  #secret = loadSecret();
+  #hub = new Connection(() => `${location.origin.replace("http", "ws")}/ws${this.query}`, { onState: () => this.#hubChanged() });
 
   constructor() { super(); if (this.seat?.player) this.#subscribe(); }
 
-  /** The connection's state, or "stalled" if the connection is open but the server can't reach Redis. */
-  get state() { return this.#stalled && this.#hub.state === "open" ? "stalled" : this.#hub.state; }
+  /** The connection's state. A silent connection counts as "closed", and "stalled" means that the server can't take input. */
+  get state() {
+    if (this.#hub.state !== "open") return this.#hub.state;
+    if (this.#silent) return "closed";
+    if (this.#stalled) return "stalled";
+    return this.seat && !this.#subscribed ? "connecting" : "open";
+  }
 
   /** The query string that routes a URL to the room's server. */
   get query() { return this.#shard === null ? "" : `?shard=${this.#shard}`; }
 
   /** The server's time in Unix milliseconds. */
-  now() { return Date.now() + this.#offset; }
+  now() { return Date.now() + (this.#offset ?? 0); }
 
   async create(name) { this.#sit(await this.ask({ op: "create", v: VERSION, name })); }
 
   async join(code, name) {
     await this.#moveTo(await this.ask({ op: "locate", code }));
-    this.#sit(await this.ask({ op: "join", v: VERSION, code, name }));
+    this.#sit(await this.ask({ op: "join", v: VERSION, code, name }, { secret: this.#secret }));
   }
 
-  /** Call the server. Rejects with { code }: "lost", "rate", "internal" or a name from game_server/PROTOCOL.md. */
-  async ask({ op, ...data }) {
+  /**
+   * Call the server. Rejects with { code }: "lost", "rate", "internal" or a name from game_server/PROTOCOL.md.
+   * During a rolling upgrade, an older server may refuse the `optional` fields, so the call is repeated without them.
+   */
+  async ask({ op, ...data }, optional = null) {
     try {
-      return await this.#hub.rpc(op, data);
+      return await this.#hub.rpc(op, { ...data, ...optional });
     } catch (error) {
+      if (nameOf(error) === "invalid" && optional) return this.ask({ op, ...data });
       if (nameOf(error) === "unavailable") this.#setStalled(true);
       throw { code: nameOf(error) };
     }
@@ -52,6 +70,7 @@ export class GameConnection extends EventTarget {
   forget() {
     if (this.seat) this.#hub.unsubscribe(`room:${this.seat.code}`);
     this.seat = null;
+    this.#subscribed = this.#isPlaying = false;
     try { sessionStorage.removeItem(KEY); localStorage.removeItem(KEY); } catch { /* private mode */ }
   }
 
@@ -71,7 +90,7 @@ export class GameConnection extends EventTarget {
     const answer = await this.ask({ op: "renew", token: old.token }).catch((error) => error);
     if (this.seat !== old) return;
     if (answer.player) this.#sit(answer);
-    else if (["no_room", "not_in_room", "invalid"].includes(answer.code)) { this.forget(); this.#emit("gone", { why: "over" }); }
+    else if (["no_room", "not_in_room", "invalid"].includes(answer.code)) this.#lose("over");
     else setTimeout(() => this.#renew(), 1000);
   }
 
@@ -87,33 +106,84 @@ export class GameConnection extends EventTarget {
     this.#hub.subscribe(`room:${this.seat.code}`, {
       token: this.seat.token,
       data: { v: VERSION },
-      onSubscribed: ({ recovered, data }) => { if (!recovered) this.#emit("welcome", data); },
-      onPublication: (data) => (data.op === "stalled" ? this.#setStalled(true) : this.#emit(data.op, data)),
-      onUnsubscribed: ({ reason }) => {
+      onSubscribed: ({ recovered, data }) => {
+        this.#subscribed = true;
+        if (!recovered) this.#receive(data);
+        this.#emit("state");
+      },
+      onPublication: (data) => this.#receive(data),
+      onUnsubscribed: ({ code, reason = "" }) => {
         // This page is older than the server. Keep the seat and close the connection, which prompts for a reload.
-        if (reason?.startsWith("version:")) return this.#hub.close();
-        this.forget();
-        this.#emit("gone", { why: ["left", "kicked", "away"].includes(reason) ? reason : "over" });
+        if (reason.startsWith("version:")) return this.#hub.close();
+        const why = reason.replace("not_in_room: ", "");
+        if (["left", "kicked", "away", "over"].includes(why)) return this.#lose(why);
+        // A token expires (code 109) only after its room has closed.
+        this.#lose(code === 109 ? "over" : "unknown");
       },
     });
   }
 
-  async #askTime() {
+  #receive(message) {
+    if (message.room) this.#isPlaying = message.room.ends != null;
+    if (message.op === "stalled") return this.#setStalled(true);
+    this.#emit(message.op, message);
+    // An event has come through Redis, so the outage is over.
+    if (message.op === "event") this.#setStalled(false);
+  }
+
+  #lose(why) {
+    const { code } = this.seat;
+    this.forget();
+    this.#emit("gone", { why, code });
+  }
+
+  #hubChanged() {
+    const { state } = this.#hub;
+    clearTimeout(this.#timer);
+    this.#silent = false;
+    if (state !== "open") this.#subscribed = false;
+    if (state === "open") { this.#probe(); this.#renew(); }
+    // The usual backoff can be longer than the countdown after an outage, so retry sooner during a game.
+    if (state === "closed" && this.#isPlaying) this.#after(1000 + Math.random() * 1000, () => this.#hub.reconnect());
+    this.#emit("state");
+  }
+
+  async #probe() {
     const sent = performance.now();
+    this.#after(SILENT_AFTER, () => {
+      this.#silent = true;
+      this.#after(RECONNECT_AFTER, () => this.#hub.reconnect());
+      this.#emit("state");
+    });
     const clock = await this.#hub.rpc("time", {}).catch(() => null);
-    if (clock) this.#offset = clock.now + (performance.now() - sent) / 2 - Date.now();
+    if (this.#hub.state !== "open") return;
+    const took = performance.now() - sent;
+    // A slow response, such as one that waited for a frozen tab, says little about the server's clock.
+    if (clock && (took < 1000 || this.#offset === null)) this.#offset = clock.now + took / 2 - Date.now();
+    this.#after(PROBE_INTERVAL, () => this.#probe());
+    if (this.#silent) { this.#silent = false; this.#emit("state"); }
     this.#setStalled(clock?.stalled ?? this.#stalled);
   }
 
-  #setStalled(stalled) {
+  #after(milliseconds, callback) {
     clearTimeout(this.#timer);
-    this.#timer = setTimeout(() => this.#askTime(), stalled ? 1000 : 15000);
-    if (stalled !== this.#stalled) { this.#stalled = stalled; this.#emit("state"); }
+    this.#timer = setTimeout(callback, milliseconds);
   }
+
+  #setStalled(stalled) { if (stalled !== this.#stalled) { this.#stalled = stalled; this.#emit("state"); } }
 
   #emit(type, detail) { this.dispatchEvent(new CustomEvent(type, { detail })); }
 }
 
 function load() {
   try { return JSON.parse(sessionStorage.getItem(KEY) ?? localStorage.getItem(KEY)); } catch { return null; }
+}
+
+/** Return this browser's random secret, which proves to the server that a repeated join comes from the same player. */
+function loadSecret() {
+  const fresh = Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
+  try {
+    if (!localStorage.getItem(SECRET_KEY)) localStorage.setItem(SECRET_KEY, fresh);
+    return localStorage.getItem(SECRET_KEY);
+  } catch { return fresh; }
 }

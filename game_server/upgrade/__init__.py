@@ -1,4 +1,4 @@
-"""Support upgrading from version 1 of the game by importing its open ``rooms``.
+"""Support upgrades: import the open ``rooms`` of version 1, and choose the rules' ``editions`` beside older servers.
 
 You don't need to read this package to understand the game.
 """

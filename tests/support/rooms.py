@@ -10,8 +10,10 @@ import msgspec
 from game_server.rules.deadlines import Deadline, next_deadline
 from game_server.rules.effects import Effect, Refused
 from game_server.rules.entry import entry_order
+from game_server.rules.outages import is_overdue
 from game_server.rules.reducer import apply_entry
 from game_server.rules.restoring import restore
+from game_server.rules.settings import EDITION
 from game_server.rules.state import Room, Status
 
 START = 1_800_000_000_000
@@ -41,11 +43,12 @@ def created(
     code: str = "ABCD",
     secret: bytes = SECRET,
     at: int = START,
+    edition: int = EDITION,
     **rules: Any,
 ) -> dict[str, Any]:
     """The data of ``room.created``."""
     data = {"room": room, "at": at, "code": code, "secret": secret, "player": player, "name": f"N{player}"}
-    return {**data, "source": f"c-{player}", "rules": rules}
+    return {**data, "source": f"c-{player}", "rules": rules, "edition": edition}
 
 
 @dataclasses.dataclass
@@ -65,11 +68,18 @@ class Play:
         return self.room
 
     def append(self, type_: str, data: Any, *, event_id: str | None = None, after: int = 1) -> list[Effect]:
-        """Add an entry ``after`` so many milliseconds. Returns its effects."""
-        self.now += after
+        """Add an entry ``after`` so many milliseconds. Heartbeats fill a long wait. Returns the entry's effects."""
+        at = self.now + after
+        while self.room is not None and is_overdue(self.room, at) and not is_overdue(self.room, self.now):
+            self.append("room.heartbeat", {"room": self.room.id}, after=self.room.heard + 2_000 - self.now)
+        self.now = at
         self.number += 1
         raw = data if isinstance(data, bytes) else msgspec.json.encode(data)
         return self.apply(Entry(f"{self.now}-{self.number * 10}", event_id or f"e{self.number}", type_, raw))
+
+    def outage(self, milliseconds: int) -> None:
+        """Let time pass without any entry."""
+        self.now += milliseconds
 
     def apply(self, entry: Entry) -> list[Effect]:
         self.log.append(entry)

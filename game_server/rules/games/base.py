@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Annotated, Any, ClassVar, Protocol, TypeVar
 
 import msgspec
@@ -75,8 +75,17 @@ class Minigame(Protocol[_S]):
     def elapsed(self, state: _S, now: Now) -> _S:
         """Advance to the next stage after a timeout. The game must eventually end even if nobody moves."""
 
+    def leave(self, state: _S, player: str, now: Now) -> _S:
+        """Stop waiting for a player who has left. This must not end the game, but it may bring the deadline forward."""
+
+    def postpone(self, state: _S, delay: int) -> _S:
+        """Move every time in the state forward by ``delay`` milliseconds, because the game was paused."""
+
     def scores(self, state: _S) -> Mapping[str, int]:
         """Return every player's score. Only called after the game ends."""
+
+    def unfinished(self, state: _S) -> Collection[str]:
+        """Return the players who didn't finish. Their scores decide their places, but aren't shown or saved."""
 
     def view(self, state: _S, at: int) -> dict[str, Any]:
         """Return the state that players may see at time ``at``."""

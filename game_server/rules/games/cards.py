@@ -7,7 +7,7 @@ everyone as soon as it is picked. Players who don't pick in time get a random ca
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Annotated, Any, ClassVar, Literal
 
 import msgspec
@@ -104,9 +104,16 @@ class CardGame:
         if owner is not None:
             return Refusal.CARD_TAKEN
         owners = (*state.owners[: move.card], player, *state.owners[move.card + 1 :])
-        state = msgspec.structs.replace(state, owners=owners)
-        waiting = any(other in now.present and other not in owners for other in state.players)
-        return state if waiting else self._reveal(state, now)
+        return self._reveal_if_all_picked(msgspec.structs.replace(state, owners=owners), now)
+
+    def leave(self, state: CardState, player: str, now: Now) -> CardState:
+        """End the round if it was waiting only for this player."""
+        return self._reveal_if_all_picked(state, now) if self.takes_moves(state) else state
+
+    def postpone(self, state: CardState, delay: int) -> CardState:
+        """Move the stage's deadline."""
+        assert state.ends is not None
+        return msgspec.structs.replace(state, ends=state.ends + delay)
 
     def elapsed(self, state: CardState, now: Now) -> CardState:
         """Reveal the cards, start the next round, or end the game."""
@@ -127,6 +134,10 @@ class CardGame:
     def scores(self, state: CardState) -> Mapping[str, int]:
         """Score each player's cards from all rounds."""
         return {player: score(hand) for player, hand in state.hands.items()}
+
+    def unfinished(self, state: CardState) -> Collection[str]:
+        """Return nobody, because every player gets cards."""
+        return ()
 
     def view(self, state: CardState, at: int) -> dict[str, Any]:
         """`round` is the current round out of `rounds`, and `picking` is true while players can pick.
@@ -150,6 +161,10 @@ class CardGame:
     def live(self, state: CardState, at: int) -> dict[str, Any] | None:
         """Return None, because cards don't change between events."""
         return None
+
+    def _reveal_if_all_picked(self, state: CardState, now: Now) -> CardState:
+        waiting = any(player in now.present and player not in state.owners for player in state.players)
+        return state if waiting else self._reveal(state, now)
 
     def _reveal(self, state: CardState, now: Now) -> CardState:
         owners = list(state.owners)

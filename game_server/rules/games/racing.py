@@ -4,13 +4,14 @@ The race runs in 100 ms ticks. In each tick, a racer moves one unit per tap in t
 Integer arithmetic ensures that every process computes the same race.
 
 Each racer has a forecast finish time that assumes no further taps. The race ends at the latest forecast or at the time
-limit, whichever comes first. Racers who haven't finished by then are ranked by their forecasts.
+limit, whichever comes first. Racers who haven't finished by then get no time, and are ranked by their forecasts.
+A racer who leaves stops on the spot, and the race doesn't wait for them.
 """
 
 from __future__ import annotations
 
 import operator
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from itertools import starmap, zip_longest
 from typing import Annotated, Any, ClassVar
 
@@ -59,13 +60,17 @@ class Racer(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class RaceState(msgspec.Struct, frozen=True, gc=False, kw_only=True):
-    """The race's state. ``stage`` is 0 (countdown), 1 (racing) or 2 (finished). ``start`` is the start time."""
+    """The race's state. ``stage`` is 0 (countdown), 1 (racing) or 2 (finished). ``start`` is the start time.
+
+    ``stopped`` lists the players who left before they finished.
+    """
 
     settings: RaceSettings
     stage: int = 0
     start: int
     ends: int | None
     racers: dict[str, Racer]
+    stopped: tuple[str, ...] = ()
 
 
 class RacingGame:
@@ -115,6 +120,28 @@ class RacingGame:
             return _with_racers(msgspec.structs.replace(state, stage=1, start=now.at), state.racers)
         return msgspec.structs.replace(state, stage=2, ends=None)
 
+    def leave(self, state: RaceState, player: str, now: Now) -> RaceState:
+        """Stop the racer, unless they have already finished."""
+        racer = state.racers[player]
+        elapsed = now.at - state.start if state.stage == 1 else 0
+        if elapsed * 1_000 >= racer.finish:
+            return state
+        racer = _advance(racer, elapsed // _TICK)
+        # Forecast from the time limit, so that the racer is ranked by distance among those who don't finish.
+        rest = _forecast(Racer(0, racer.position, (), 0), state.settings.length)
+        racer = Racer(racer.tick, racer.position, (), state.settings.limit * 1_000 + rest.finish)
+        state = msgspec.structs.replace(state, racers={**state.racers, player: racer}, stopped=(*state.stopped, player))
+        return _with_racers(state, state.racers) if state.stage == 1 else state
+
+    def postpone(self, state: RaceState, delay: int) -> RaceState:
+        """Move the start and the deadline. The racers' times are relative to the start."""
+        assert state.ends is not None
+        return msgspec.structs.replace(state, start=state.start + delay, ends=state.ends + delay)
+
+    def unfinished(self, state: RaceState) -> Collection[str]:
+        """Return the racers who didn't cross the line within the time limit."""
+        return [player for player, racer in state.racers.items() if racer.finish > state.settings.limit * 1_000]
+
     def scores(self, state: RaceState) -> Mapping[str, int]:
         """The finish times in microseconds."""
         return {player: racer.finish for player, racer in state.racers.items()}
@@ -129,20 +156,23 @@ class RacingGame:
             "length": state.settings.length,
             "start": state.start,
             "limit": state.settings.limit,
-            "racers": {player: self._racer_view(state, racer, at) for player, racer in state.racers.items()},
+            "racers": {player: self._racer_view(state, player, at) for player in state.racers},
         }
 
     def live(self, state: RaceState, at: int) -> dict[str, Any] | None:
         """The racers, as in ``view``."""
         if state.stage != 1:
             return None
-        return {player: self._racer_view(state, racer, at) for player, racer in state.racers.items()}
+        return {player: self._racer_view(state, player, at) for player in state.racers}
 
-    def _racer_view(self, state: RaceState, racer: Racer, at: int) -> tuple[int, int, int | None]:
-        elapsed = at - state.start
+    def _racer_view(self, state: RaceState, player: str, at: int) -> tuple[int, int, int | None]:
+        racer = state.racers[player]
+        elapsed = min(at - state.start, state.settings.limit)
+        if player in state.stopped:
+            return racer.position, 0, None
         if state.stage == 0 or elapsed < 0:
             return 0, _MIN_SPEED, None
-        if state.stage == 2 or elapsed * 1_000 >= racer.finish:
+        if elapsed * 1_000 >= racer.finish:
             return state.settings.length, 0, racer.finish // 1_000
         # If the clock is behind the last entry, show the racer where that entry left it.
         racer = _advance(racer, elapsed // _TICK)
@@ -152,7 +182,7 @@ class RacingGame:
 
 
 def _with_racers(state: RaceState, racers: dict[str, Racer]) -> RaceState:
-    last = max([racer.finish for racer in racers.values()])
+    last = max([racer.finish for player, racer in racers.items() if player not in state.stopped], default=0)
     ends = state.start + min(state.settings.limit, -(-last // 1_000))
     return msgspec.structs.replace(state, racers=racers, ends=ends)
 

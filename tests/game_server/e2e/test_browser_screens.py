@@ -5,6 +5,7 @@ picture of each screen is saved there.
 """
 
 import os
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Self
@@ -24,7 +25,18 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.browsers, pytest.mark.asyncio(loop_scope="module")]
 
 ORIGIN = "http://game.test"
-NAMES = ("Ann", "최고의 커피콩", "Bób & Co.", "WWWWWWWWWW", "יעל", "Zoë", "지우", "Max", "Iñaki")
+NAMES = (
+    "Ann",
+    "최고의 커피콩",
+    "Bób & Co.",
+    "WWWWWWWWWW",
+    "יעל",
+    "Alexandria",
+    "가나다라마바사아자차",
+    "Alexandros",
+    "Iñaki",
+)
+SCREEN_SIZES = {"small": {"width": 320, "height": 568}, "short": {"width": 375, "height": 600}, **SIZES}
 
 
 def room(count: int) -> Play:
@@ -58,6 +70,15 @@ def revealed() -> Play:
     return play
 
 
+def all_cards() -> Play:
+    """Nine players with two cards each."""
+    play = begun(9, "cards")
+    play.act("player.left", "p3")
+    for _ in range(4):
+        play.wait()
+    return play
+
+
 def running(count: int = 4) -> Play:
     play = begun(count, "racing")
     play.wait()
@@ -65,6 +86,25 @@ def running(count: int = 4) -> Play:
         for number in range(count):
             play.move(f"p{number}", "tap", count=2 + (number * 5) % 7, after=40)
         play.now += 120 + step
+    return play
+
+
+def interrupted() -> Play:
+    """One racer has left, one is away, and an outage has just ended."""
+    play = running(9)
+    play.act("player.left", "p0")
+    play.outage(10_000)
+    play.act("player.disconnected", "p3")
+    return play
+
+
+def widest_name_wins() -> Play:
+    play = begun(9, "racing")
+    play.wait()
+    for _ in range(6):
+        play.move("p3", "tap", count=60, after=900)
+    play.wait_for(Status.DONE)
+    play.room = msgspec.structs.replace(play.state, payer="p3")
     return play
 
 
@@ -95,6 +135,9 @@ SCREENS: dict[str, tuple[str, Callable[[], Play], str]] = {
     "cards-pick": ("cards", picking, "p0"),
     "cards-shown": ("cards", revealed, "p1"),
     "cards-full": ("cards", lambda: picking(9), "p0"),
+    "cards-all": ("cards", all_cards, "p0"),
+    "race-full-countdown": ("race", lambda: begun(9, "racing"), "p0"),
+    "race-paused": ("race", interrupted, "p1"),
     "race-countdown": ("race", lambda: begun(4, "racing"), "p0"),
     "race": ("race", running, "p0"),
     "race-full": ("race", lambda: running(9), "p3"),
@@ -103,6 +146,7 @@ SCREENS: dict[str, tuple[str, Callable[[], Play], str]] = {
     "wheel": ("roulette", lambda: wheel(4, "cards", "racing"), "p0"),
     "wheel-full": ("roulette", lambda: wheel(9, "cards"), "p1"),
     "result": ("roulette", result, "p1"),
+    "result-wide": ("roulette", widest_name_wins, "p1"),
     "result-full": ("roulette", lambda: result(9), "p0"),
 }
 
@@ -122,10 +166,29 @@ WRONG = """() => {
     if (box.width < 40 || box.height < 40) say("small", element);
     if (!(element.ariaLabel || element.textContent.trim() || element.labels?.length)) say("nameless", element);
   }
+  for (const element of seen(".name, .bill span")) {
+    const box = element.getBoundingClientRect(), frame = element.closest(".owner, li, section").getBoundingClientRect();
+    const isClipped = element.clientWidth && element.scrollWidth > element.clientWidth + 1;
+    if (isClipped || box.right > frame.right + 1 || box.height > frame.height + 1) say("cut off", element);
+  }
+  for (const label of seen(".wheel text")) if (label.textContent.includes("…")) say("cut off", label);
+  const apart = [[".tap", ".lanes li"], [".runner", ".name"], [".spoon", ".wheel text"], [".stamped", ".word"]];
+  apart.push([".actions", "main li, .bill, .stand"]);
+  for (const [covers, covered] of apart) {
+    for (const one of seen(covers)) for (const other of seen(covered)) {
+      const a = one.getBoundingClientRect(), b = other.getBoundingClientRect();
+      if (a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom) say("covered", other);
+    }
+  }
+  for (const tap of seen(".tap")) {
+    const shadow = tap.getBoundingClientRect().bottom + 13;
+    if (shadow > innerHeight) say("below the window", tap);
+    for (const hint of seen(".tapzone .quiet")) if (shadow > hint.getBoundingClientRect().top) say("covered", hint);
+  }
   if (!seen("#connection").some((badge) => badge.textContent)) say("no connection state", root);
   return wrong;
 }"""
-"""Finds layout errors: content beyond the edge, and controls that are too small or have no name."""
+"""Finds layout errors: content that is covered or cut off, and controls that are too small or have no name."""
 
 
 class Stage:
@@ -190,11 +253,8 @@ class Stage:
 
     async def _file(self, route: Route) -> None:
         path = route.request.url.removeprefix(ORIGIN)
-        found = static_file(path) or qr_code(path, Headers({"Host": "game.test"}))
-        if found is None:
-            await route.fulfill(status=404)
-            return
-        await route.fulfill(status=200, headers=dict(found.headers.raw_items()), body=bytes(found.body))
+        found = qr_code(path, Headers({"Host": "game.test"})) or static_file(path)
+        await route.fulfill(status=found.status_code, headers=dict(found.headers.raw_items()), body=bytes(found.body))
 
     async def _connected(self, socket: WebSocketRoute) -> None:
         if self.closed:
@@ -231,7 +291,7 @@ class Stage:
             Path(directory).mkdir(parents=True, exist_ok=True)
             for scheme in ("light", "dark"):
                 await self.page.emulate_media(color_scheme=scheme)
-                await self.page.screenshot(path=f"{directory}/{name}-{scheme}.png")
+                await self.page.screenshot(path=f"{directory}/{name}-{scheme}.png", full_page=True)
 
 
 @pytest.mark.parametrize("locale", ["en-US", "ko-KR"])
@@ -242,7 +302,7 @@ async def test_every_screen_fits(locale, browser):
 
     async def look(name: str) -> None:
         await stage.page.evaluate("document.fonts.ready")
-        for size, box in SIZES.items():
+        for size, box in SCREEN_SIZES.items():
             await stage.page.set_viewport_size(box)  # type: ignore[arg-type]
             wrong[f"{name}-{size}"] = await stage.page.evaluate(WRONG)
             await stage.shoot(f"{name}-{size}-{locale[:2]}")
@@ -259,7 +319,7 @@ async def test_every_screen_fits(locale, browser):
 
 
 async def test_the_page_shows_while_redis_is_away(browser):
-    """It asks the server every second whether Redis is back."""
+    """It keeps asking the server whether Redis is back."""
     stage = await Stage.open(browser, "phone")
     await stage.show(waiting(), "p1")
     await stage.page.wait_for_selector("#connection[data-state=open]")
@@ -267,7 +327,7 @@ async def test_the_page_shows_while_redis_is_away(browser):
     stage.stalled = True
     stage.send({"op": "stalled"})
     await stage.page.wait_for_selector("#connection[data-state=stalled]")
-    await stage.page.wait_for_selector("#trouble:has-text('will resume automatically')")
+    await stage.page.wait_for_selector("#trouble:has-text('temporarily unavailable')")
     await stage.shoot("stalled")
     stage.stalled = False
     await stage.page.wait_for_selector("#connection[data-state=open]")
@@ -318,6 +378,82 @@ async def test_the_keyboard_focus_stays_when_others_act(browser):
     await until(lambda: {"op": "kick", "player": "p2"} in stage.asked)
 
 
+async def test_the_house_rules_stay_in_place_when_others_act(browser):
+    """Replacing a select element would close its picker."""
+    stage = await Stage.open(browser, "phone")
+    play = waiting()
+    await stage.show(play, "p0")
+    await stage.page.click("summary")
+    rounds = await stage.page.query_selector("[data-key=rounds]")
+    stage.tell(play, "player.emoted", player="p1", emote="haha")
+    await stage.page.wait_for_selector(".sticker")
+    play.act("room.settings_changed", "p0", rounds=7)
+    stage.tell(play, "room.settings_changed")
+    await stage.page.wait_for_selector("[data-key=rounds] option[value='7']:checked", state="attached")
+    assert await rounds.evaluate("select => select.isConnected")
+
+
+async def test_leftover_taps_do_not_press_the_next_screens_button(browser):
+    stage = await Stage.open(browser, "phone", reduced_motion="reduce", has_touch=True)
+    play = running(2)
+    await stage.page.clock.install()
+    await stage.show(play, "p0")
+    await stage.page.wait_for_selector("#tap:not(:disabled)")
+    await stage.stop_time()
+    await stage.page.tap("#tap")
+    play.wait_for(Status.SCORE_BOARD)
+    stage.tell(play, "phase.elapsed")
+    await stage.page.wait_for_selector("#next")
+    box = await stage.page.locator("#next").bounding_box()
+    for pause in [300] * 6 + [1_000]:
+        await stage.page.touchscreen.tap(box["x"] + 50, box["y"] + 20)
+        await stage.page.clock.run_for(pause)
+    await stage.page.click(".says button")
+    await stage.page.tap("#next")
+    await until(lambda: any(said["op"] == "next" for said in stage.asked))
+    assert [said["op"] for said in stage.asked if said["op"] in ("emote", "next")] == ["emote", "next"]
+
+
+@pytest.mark.parametrize(("locale", "text"), [("en-US", "did not finish"), ("ko-KR", "완주하지 못함")])
+async def test_a_racer_who_did_not_finish_has_no_time(locale, text, browser):
+    stage = await Stage.open(browser, "phone", locale=locale)
+    await stage.show(scored(2, "racing"), "p0")
+    await stage.page.wait_for_selector(".score")
+    assert await stage.page.locator(".score").all_text_contents() == [text] * 2
+
+
+async def test_everyone_is_told_who_has_left_or_is_away(browser):
+    stage = await Stage.open(browser, "phone")
+    play = running(3)
+    await stage.show(play, "p2")
+    await stage.page.wait_for_selector("#tap")
+    play.act("player.left", "p0")
+    stage.tell(play, "player.left")
+    await stage.page.wait_for_selector(".lanes li:first-child .tag:text-is('left')")
+    notices = await stage.page.locator(".toast").all_text_contents()
+    assert notices == ["Ann has left the game.", f"{NAMES[1]} is now the host."]
+    await stage.shoot("host-left")
+    play.wait_for(Status.ROULETTE)
+    play.act("player.disconnected", "p1")
+    stage.tell(play, "player.disconnected")
+    await stage.page.wait_for_selector(".lead:has-text('is away, so the wheel will spin by itself')")
+    assert sorted(await stage.page.locator(".legend .tag").all_text_contents()) == ["away", "left"]
+
+
+async def test_the_home_address_does_not_show_a_finished_game(browser):
+    stage = await Stage.open(browser, "phone")
+    await stage.show(result(), "p1")
+    await stage.page.wait_for_selector(".bill")
+    await stage.page.goto(f"{ORIGIN}/")
+    await stage.page.wait_for_selector("#screen[data-screen=home]")
+    assert await stage.page.locator(".notice").count() == 0
+
+
+async def test_every_text_is_translated():
+    english, korean = static_file("/words.js").body.decode().split("const table")[0].split("const KO")
+    assert set(re.findall(r'(\w+): "', english)) == set(re.findall(r'(\w+): "', korean))
+
+
 @pytest.mark.parametrize("key", ["Space", "Enter"])
 async def test_a_race_can_be_run_by_keyboard(key, browser):
     """The page collects taps, and sends at most five messages a second."""
@@ -350,7 +486,7 @@ async def test_the_page_shows_a_lost_connection_and_then_resumes(browser):
     stage.closed = True
     await stage.socket.close(code=3001, reason="restart")
     await stage.page.wait_for_selector("#connection[data-state=closed]")
-    await stage.page.wait_for_selector("#trouble:has-text('seat is saved')")
+    await stage.page.wait_for_selector("#trouble:has-text('Reconnecting')")
     await stage.shoot("reconnecting")
     stage.closed = False
     play.act("player.ready", "p4", ready=True)

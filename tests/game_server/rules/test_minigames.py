@@ -88,6 +88,13 @@ def test_a_round_ends_when_everybody_who_is_there_has_picked():
     assert len(view["hands"]["p2"]) == 1, "players who have left get a random card"
 
 
+def test_a_round_ends_when_the_only_player_who_has_not_picked_leaves():
+    play = card_round(count=2)
+    play.move("p1", "pick", card=0)
+    play.act("player.left", "p0")
+    assert not public_view(play.state).game["picking"]
+
+
 def test_the_game_ends_after_two_rounds_even_if_nobody_picks():
     play = started("cards", count=9)
     play.wait_for(Status.SCORE_BOARD)
@@ -196,7 +203,27 @@ def test_at_the_time_limit_running_racers_are_placed_by_their_forecast():
     began = play.state.began
     play.wait()
     assert play.now == began + 60_000 + 250
-    assert [line.place for line in play.state.results[0].standings] == [2, 2, 1]
+    assert [(line.place, line.score) for line in play.state.results[0].standings] == [(2, -1), (2, -1), (1, -1)]
+
+
+@pytest.mark.parametrize("leaves_in", ["the previous game", "the countdown", "the race"])
+def test_the_race_does_not_wait_for_a_player_who_has_left(leaves_in):
+    play = started("cards", "racing", count=3, games={"racing": {"length": 600}})
+    for moment, waits in (("the previous game", 7), ("the countdown", 1), ("the race", 0)):
+        if moment == leaves_in:
+            play.act("player.left", "p0")
+        for _ in range(waits):
+            play.wait()
+    start = play.state.game.start
+    for player in ("p1", "p2"):
+        play.move(player, "tap", count=60, after=0)
+    assert live_view(play.state, play.now + 500)["p0"] == (0, 0, None)
+    play.act("player.left", "p2", after=1_150)
+    play.wait()
+    assert play.now < start + 1_500
+    scores = [line.score for line in play.state.results[1].standings]
+    assert scores[0] == -1
+    assert 1_000_000 <= scores[1] == scores[2] < 1_100_000, "a player who leaves after finishing keeps the time"
 
 
 def test_taps_are_not_announced_but_change_the_live_view():

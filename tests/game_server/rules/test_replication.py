@@ -40,6 +40,8 @@ def evening(chance: random.Random, steps: int) -> Play:
         someone, other = chance.choice(people), chance.choice(people)
         phase = play.state.phase - (chance.random() < 0.1)
         after = chance.choice((0, 1, 40, 300))
+        if chance.random() < 0.02:
+            play.outage(chance.choice((2_500, 20_000)))
         what = chance.random()
         if what < 0.15:
             # In the lobby only the end of the hour is due. Seldom wait for it.
@@ -162,7 +164,7 @@ def test_invariants_hold_after_every_entry(number, steps):
             assert (room.status is before.status) or room.phase > before.phase
             assert room.results[: len(before.results)] == before.results
             assert len(room.results) <= room.settings.rounds
-            if any(isinstance(effect, Refused) for effect in effects):
+            if any(isinstance(effect, Refused) for effect in effects) and room.resumes == before.resumes:
                 assert public_view(room) == public_view(before, at=room.last[0]) or room.ended == "expired"
         assert len(room.players) <= 9
         assert len({player.id for player in room.players}) == len(room.players)
@@ -183,7 +185,7 @@ def test_every_room_ends_even_if_nobody_does_anything_any_more(number, steps):
     while play.state.status is not Status.DONE:
         before = play.state
         play.wait()
-        assert (play.state.phase, play.state.players) != (before.phase, before.players), "it must change something"
+        assert public_view(play.state, at=0) != public_view(before, at=0), "it must change something"
         waited += 1
         assert waited < 60
     types = [effect.type for effect in play.effects if isinstance(effect, Finished)]

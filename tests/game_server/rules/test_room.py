@@ -165,22 +165,53 @@ def test_players_who_leave_during_the_game_may_still_have_to_pay():
     assert finished.probabilities["p1"] > 0
 
 
-def test_a_player_who_is_away_from_the_lobby_for_15_seconds_loses_the_seat():
+def test_a_player_who_is_away_from_the_lobby_for_five_minutes_loses_the_seat():
     play = lobby(3)
     play.act("player.disconnected", "p1")
     first = play.due()
-    assert (first.type, first.at) == ("grace.elapsed", play.now + 15_000)
-    play.append(first.type, first.data, after=14_999)
+    assert (first.type, first.at) == ("grace.elapsed", play.now + 300_000)
+    play.append(first.type, first.data, after=299_999)
     assert "p1" in player_ids(play), "too early"
     play.act("player.connected", "p1", after=0, source="c2")
     play.append(first.type, first.data, after=1)
     assert "p1" in player_ids(play), "back in time"
-    assert play.refusal(play.act("room.started", "p0", phase=0)) == "not_ready", "back, but no longer ready"
+    assert play.state.players[1].ready
     play.act("player.disconnected", "p1", source="c2")
-    play.append(first.type, first.data, after=15_000)
+    play.append(first.type, first.data, after=300_000)
     assert "p1" in player_ids(play), "this was the deadline of the first absence"
     assert Removed("p1", "away") in play.wait()
     assert player_ids(play) == ["p0", "p2"]
+
+
+def test_players_who_are_away_do_not_block_the_start_and_keep_their_seats():
+    play = lobby(3)
+    play.act("player.ready", "p1", ready=False)
+    play.act("player.disconnected", "p1")
+    assert play.refusal(play.act("room.started", "p0", phase=0)) is None
+    assert player_ids(play) == ["p0", "p1", "p2"]
+
+
+def test_an_away_host_keeps_the_role_for_30_seconds_and_then_until_somebody_is_waiting():
+    play = lobby(2)
+    play.act("player.disconnected", "p0")
+    first = play.due()
+    assert (first.type, first.at) == ("host.elapsed", play.now + 30_000)
+    play.append(first.type, first.data, after=29_000)
+    play.act("player.disconnected", "p1")
+    play.append(first.type, first.data, after=60_000)
+    assert play.state.host == "p0"
+    play.act("player.connected", "p1")
+    assert play.due() != first, "Redis would drop the same timer as a duplicate"
+    assert play.wait() == [Announced("host.elapsed", {"player": "p1"})]
+    assert (play.state.host, player_ids(play)) == ("p1", ["p0", "p1"])
+
+
+def test_a_player_who_agreed_to_leave_the_lobby_does_not_leave_the_game():
+    play = lobby(3)
+    assert Removed("p2", "left") in play.act("player.left", "p2", lobby_only=True)
+    play.act("room.started", "p0", phase=0)
+    assert play.refusal(play.act("player.left", "p1", lobby_only=True)) == "too_late"
+    assert not play.state.players[1].left
 
 
 def test_a_player_who_is_away_during_the_game_keeps_the_seat():

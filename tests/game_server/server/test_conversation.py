@@ -60,6 +60,31 @@ async def test_refusals_have_a_code(sqlite_engine, redis_server):
         assert not (await late.ask(op="time"))["stalled"]
 
 
+async def test_a_repeated_join_gets_the_same_seat_only_with_the_same_secret(sqlite_engine, redis_server):
+    async with (
+        serving(sqlite_engine, redis_server.url, rules=Rules()) as (_, first),
+        serving(sqlite_engine, redis_server.url, rules=Rules()) as (_, second),
+        playing([first, second], "ann", "cy", "cy again") as (ann, cy, again),
+    ):
+        await ann.create()
+        join = {"op": "join", "v": VERSION, "code": ann.code, "name": "Cy", "secret": "s" * 16}
+        assert await refused(cy.ask(**join | {"name": "ann"})) == "name_taken"
+        seats = await asyncio.gather(cy.ask(**join), again.ask(**join))
+        assert seats[0]["player"] == seats[1]["player"]
+        assert await refused(cy.ask(**join | {"secret": "t" * 16})) == "name_taken"
+        assert await refused(cy.ask(**join | {"secret": None})) == "name_taken"
+
+        await ann.ask(op="kick", player=seats[0]["player"])
+        seat = await again.ask(**join)
+        assert seat["player"] != seats[0]["player"]
+        again.code, again.token = ann.code, seat["token"]
+        again.subscribe()
+        await until(lambda: again.room)
+        await again.ask(op="ready")
+        await ann.ask(op="start", phase=0)
+        assert (await cy.ask(**join))["player"] == seat["player"]
+
+
 async def test_tokens_are_signed_and_valid_for_one_room(sqlite_engine, redis_server):
     async with serving(sqlite_engine, redis_server.url) as (_, url), playing([url], "ann", "eve") as (ann, eve):
         await ann.create()

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import time
 from typing import Any
 
 import pytest
@@ -88,6 +89,35 @@ async def test_redis_is_killed_and_comes_back_during_a_game(engine):
             await settled(engine, bots)
         verdict = verdict_of(engine, server.url, bots)
     assert verdict.ok, verdict
+
+
+@pytest.mark.release
+async def test_a_race_is_paused_while_no_server_runs_and_all_servers_agree_on_the_result(sqlite_engine, redis_server):
+    """The outage is longer than the whole race."""
+    rules = Rules(games={"racing": {"countdown": 0, "length": 120, "limit": 3_000}})
+    async with contextlib.AsyncExitStack() as before:
+        _, url = await before.enter_async_context(serving(sqlite_engine, redis_server.url, rules=rules))
+        async with playing([url], "ann", "bob") as (ann, bob):
+            await ann.create()
+            await bob.join(ann.code)
+            await ann.ask(op="settings", games=["racing"])
+            await bob.ask(op="ready")
+            await ann.ask(op="start", phase=0)
+            race = await ann.until(lambda room: room["phase"] == 2)
+            await before.aclose()
+            await until(lambda: time.time() * 1000 > race["ends"] + 500)
+            async with (
+                serving(sqlite_engine, redis_server.url) as (one, first),
+                serving(sqlite_engine, redis_server.url) as (two, second),
+            ):
+                ann.urls, bob.urls = [first], [second]
+                room = await bob.until(lambda room: room["resumes"])
+                await until(lambda: two.rooms.now(bob.code) > room["resumes"] + 50)
+                await bob.ask(op="tap", phase=2, count=60)
+                await ann.until(lambda room: room["results"] and room["results"][0]["recorded"])
+                await until(lambda: one.rooms[ann.code].results == two.rooms[ann.code].results)
+    winner, loser = column(sqlite_engine, "SELECT score FROM game_standing ORDER BY place")
+    assert (0 < winner < 3_000_000, loser) == (True, -1)
 
 
 async def test_a_server_can_start_without_redis(sqlite_engine, own_redis):

@@ -1,0 +1,261 @@
+"""Phones with a bad network and careless input, at a real game server."""
+
+import asyncio
+import contextlib
+import time
+from urllib.parse import urlsplit
+
+import pytest
+import pytest_asyncio
+
+from game_server import presence
+from game_server.rules.settings import Rules
+from loadtest.harness.proxy import TcpProxy
+from tests.support.browser_player import Player
+from tests.support.game import playing, prepare, serving
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.browsers, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(120)]
+
+PATIENT = Rules(games={"cards": {"intro": 0, "round": 600_000}, "racing": {"countdown": 0, "length": 100_000}})
+
+
+class Party:
+    """A game server, with phones that each have their own network, and bots."""
+
+    def __init__(self, stack, browser, engine, redis):
+        self._stack, self._browser, self._engine = stack, browser, engine
+        self.redis = redis
+
+    async def start(self, rules=PATIENT):
+        self.server, self._url = await self._stack.enter_async_context(
+            serving(self._engine, self.redis.url, rules=rules)
+        )
+
+    async def phone(self, path="", **options):
+        network = self._stack.enter_context(TcpProxy("127.0.0.1", urlsplit(self._url).port))
+        origin = f"http://127.0.0.1:{network.port}"
+        phone = await Player.open(self._browser, f"{origin}/{path}", **options)
+        phone.network, phone.origin = network, origin
+        return phone
+
+    async def bot(self, name):
+        return (await self._stack.enter_async_context(playing([self._url], name)))[0]
+
+    async def host_and_guest(self, **options):
+        """A bot, Ann, is the host. Bob has joined on a phone, and is ready."""
+        ann = await self.bot("Ann")
+        await ann.create()
+        bob = await self.phone(ann.code, **options)
+        await bob.join("Bob")
+        await bob.page.click("#ready")
+        await ann.until(lambda room: room["players"][-1]["ready"])
+        return ann, bob
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def party(browser, sqlite_engine, own_redis, monkeypatch):
+    monkeypatch.setattr(presence, "GRACE", 0.5)
+    prepare(sqlite_engine)
+    async with contextlib.AsyncExitStack() as stack:
+        yield Party(stack, browser, sqlite_engine, own_redis)
+
+
+def go_offline(phone):
+    phone.network.refuse()
+    phone.network.cut()
+
+
+async def go_online(phone):
+    phone.network.heal()
+    await phone.page.evaluate("dispatchEvent(new Event('online'))")
+
+
+@pytest.mark.parametrize(
+    ("locale", "paused", "resumes"), [("en-US", "is paused", "resumes in"), ("ko-KR", "일시 정지", "후 게임이")]
+)
+async def test_a_round_of_cards_is_paused_while_redis_is_down(locale, paused, resumes, party):
+    await party.start(Rules(games={"cards": {"intro": 0, "round": 5_000}}))
+    ann, bob = await party.host_and_guest(locale=locale)
+    await ann.ask(op="start", phase=0)
+    room = await ann.until(lambda room: room["game"] and room["game"]["picking"])
+    await asyncio.to_thread(party.redis.kill)
+    await bob.page.wait_for_selector(f"#trouble:has-text('{paused}')")
+    await until(lambda: party.server.rooms.now(ann.code) > room["ends"] + 500, timeout=20)
+    await asyncio.to_thread(party.redis.start)
+    await bob.page.wait_for_selector(f"#trouble:has-text('{resumes}')")
+    await bob.page.click(".playing >> nth=4")
+    await ann.until(lambda room: any(room["game"]["owners"]))
+    assert ann.room["phase"] == room["phase"]
+    assert [card for card, owner in enumerate(ann.room["game"]["owners"]) if owner] == [4]
+    assert await bob.page.is_hidden("#trouble")
+
+
+@pytest.mark.release
+async def test_a_host_whose_page_is_frozen_for_20_seconds_still_has_the_room(party):
+    """A phone freezes a background tab and drops its connection. Meanwhile, a friend follows the link."""
+    await party.start(Rules())
+    ann = await party.phone()
+    code = await ann.create("Ann")
+    await ann.page.evaluate("window.ticks = []; setInterval(() => ticks.push(Date.now()), 100)")
+    await ann.page.wait_for_function("() => ticks.length")
+    devtools = await ann.page.context.new_cdp_session(ann.page)
+    # Unlike the lifecycle state "frozen", this also stops a page that Playwright keeps visible.
+    await devtools.send("Debugger.enable")
+    await devtools.send("Debugger.pause")
+    go_offline(ann)
+    await asyncio.sleep(20)
+    bob = await party.bot("Bob")
+    await bob.join(code)
+    assert [(player["host"], player["connected"]) for player in bob.room["players"]] == [(True, False), (False, True)]
+    ann.network.heal()
+    await devtools.send("Debugger.resume")
+    await bob.ask(op="ready")
+    await ann.page.click("#start:not(:disabled)")
+    await ann.screen("cards")
+    assert await ann.page.evaluate("Math.max(...ticks.slice(1).map((at, index) => at - ticks[index]))") > 19_000
+
+
+async def test_a_lost_seat_is_explained(party):
+    await party.start(Rules(away=1_500))
+    ann, bob = await party.host_and_guest()
+    go_offline(bob)
+    await ann.until(lambda room: len(room["players"]) == 1)
+    await go_online(bob)
+    assert "seat expired" in await bob.page.inner_text(".notice")
+
+    await bob.join("Bob")
+    await ann.until(lambda room: len(room["players"]) == 2)
+    go_offline(bob)
+    await ann.ask(op="kick", player=ann.room["players"][1]["id"])
+    await go_online(bob)
+    assert "host removed you" in await bob.page.inner_text(".notice")
+
+    await ann.ask(op="leave")
+    await bob.page.fill("#code", ann.code)
+    await bob.page.click("#join")
+    await bob.page.wait_for_selector(".toast:has-text('room has closed')")
+
+
+async def test_the_role_of_an_away_host_passes_on_and_the_game_can_start(party):
+    await party.start(Rules(host_away=200))
+    ann, bob = await party.host_and_guest()
+    await ann.close()
+    await bob.page.wait_for_selector(".toast:has-text('now the host')")
+    await bob.page.click("#start")
+    await bob.page.wait_for_selector(".hands li:has-text('Ann') .tag.away")
+
+
+async def test_another_rooms_link_asks_before_giving_up_the_seat(party):
+    await party.start()
+    ann, bob = await party.host_and_guest()
+    cy = await party.bot("Cy")
+    await cy.create()
+    await ann.ask(op="start", phase=0)
+    await bob.page.goto(f"{bob.origin}/{cy.code}")
+    assert "may still have to pay" in await bob.page.inner_text("dialog")
+    await bob.page.click("dialog button:has-text('Stay')")
+    await bob.page.reload()
+    await bob.screen("cards")
+    assert await bob.page.locator("dialog").count() == 0
+
+    await bob.page.goto(f"{bob.origin}/{cy.code}")
+    await bob.page.click("#sure")
+    await ann.until(lambda room: room["players"][1]["left"])
+    await bob.join("Bob")
+    assert await bob.page.inner_text(".bigcode") == cy.code
+
+
+async def test_codes_and_links_lead_to_the_room_in_any_form(party):
+    await party.start()
+    ann = await party.bot("Ann")
+    await ann.create()
+    code = ann.code
+    bob = await party.phone()
+    page = bob.page
+    await page.fill("#name", "Bob")
+    await page.wait_for_selector("#connection[data-state=open]")
+    for typed, hint in (("", "Enter the room’s code"), ("ZZ", "four letters or digits")):
+        await page.fill("#code", typed)
+        await page.click("#join")
+        assert hint in await page.inner_text("#code-hint")
+    assert list(party.server.rooms) == [code]
+
+    for typed in (" ".join(code), "-".join(code.lower()), f"Join us: {bob.origin}/{code}?shard=1. See you!"):
+        await page.fill("#code", typed)
+        await bob.join("Bob")
+        await page.click("#leave")
+        await page.click("#sure")
+        await bob.screen("home")
+
+    for path in (f"{code}/", f"{code}.", f"{code}%20", f"{code})!", f"{code[:2]}-{code[2:]}"):
+        assert (await page.goto(f"{bob.origin}/{path}")).status == 200
+        assert await page.input_value("#code") == code
+    for path in ("X7L", "X7LO", "%E0%A4%A"):
+        assert (await page.goto(f"{bob.origin}/{path}")).status == 404
+        assert "no valid room code" in await page.inner_text(".notice")
+    assert bob.problems == []
+
+
+@pytest.mark.timed
+async def test_a_silent_connection_is_shown_within_five_seconds(party):
+    await party.start()
+    ann, bob = await party.host_and_guest()
+    await ann.ask(op="settings", games=["racing"])
+    await ann.ask(op="start", phase=0)
+    await bob.page.wait_for_selector("h1:has-text('Tap as fast')")
+    bob.network.forget_connections()
+    began = time.monotonic()
+    await bob.page.wait_for_selector("#trouble:has-text('No connection')")
+    assert time.monotonic() - began < 5
+    assert await bob.page.inner_text("h1") == "No connection"
+    await bob.page.wait_for_selector("h1:has-text('Tap as fast')")
+
+
+async def test_a_join_whose_reply_was_lost_can_be_repeated(party):
+    await party.start()
+    ann = await party.bot("Ann")
+    await ann.create()
+    cy = await party.phone(ann.code)
+    # Lose the reply to the first join, and then the connection.
+    lost = []
+
+    def connect(socket):
+        server = socket.connect_to_server()
+
+        async def pass_on(message):
+            if '"token"' in message and not lost:
+                lost.append(message)
+                await socket.close()
+            else:
+                socket.send(message)
+
+        server.on_message(pass_on)
+
+    await cy.page.route_web_socket("**/ws", connect)
+    await cy.page.reload()
+    await cy.page.fill("#name", "Cy")
+    await cy.page.wait_for_selector("#connection[data-state=open]")
+    await cy.page.click("#join")
+    await cy.page.wait_for_selector(".toast:has-text('No connection')")
+    await cy.join("Cy")
+    assert await cy.page.locator(".players .name").all_text_contents() == ["Ann", "Cy"]
+
+
+@pytest.mark.parametrize("phone_knows", [True, False])
+async def test_leaving_is_confirmed_again_if_the_game_has_started(phone_knows, party):
+    await party.start()
+    ann, di = await party.host_and_guest()
+    await di.page.click("#leave")
+    await di.page.wait_for_selector("dialog:has-text('give up your seat')")
+    if not phone_knows:
+        di.network.stall()
+        await di.page.click("#sure")
+    await ann.ask(op="start", phase=0)
+    di.network.resume()
+    await di.page.wait_for_selector("dialog:has-text('may still have to pay')")
+    await ann.ask(op="emote", emote="hi")
+    assert not party.server.rooms[ann.code].players[1].left
+    await di.page.click("#sure")
+    await di.screen("home")
+    await ann.until(lambda room: room["players"][1]["left"])
