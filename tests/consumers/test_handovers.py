@@ -52,7 +52,8 @@ async def full_reader(settings):
     context = ConsumerContext(Consumer(name="billing", stream=ORDERS, handler=write), settings, mock.Mock(), lanes)
     shard = ConsumerShard(0, group, mock.AsyncMock(must_resume=lambda key: False), None)
     flow = mock.Mock(wait_until_free=mock.Mock(side_effect=lambda: asyncio.sleep(0.01)), is_paused=lambda: False)
-    reader = ShardReader(context, shard, "us", Linger(0.0, BatchSize(1, shares=False)), flow)
+    backoffs = mock.Mock(resume=mock.AsyncMock(return_value={}))
+    reader = ShardReader(context, shard, "us", Linger(0.0, BatchSize(1, shares=False)), flow=flow, backoffs=backoffs)
     reading = asyncio.create_task(reader.read())
     maintaining = asyncio.create_task(reader.maintain())
     try:

@@ -13,7 +13,7 @@ from tests.support.consumers import KEY, ORDERS, effects, start_consumer, write 
 from tests.support.databases import TABLES
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, DeadLetterFilter, RetryLater
-from zzol_relay.base.telemetry import ConsumerBehind, ConsumerFailed
+from zzol_relay.base.telemetry import ConsumerBehind, ConsumerFailed, EntriesTakenOver
 from zzol_relay.operations.compared_settings import reported_settings
 
 HOUR = 3600
@@ -52,9 +52,9 @@ def test_a_long_delay_survives_a_restart_and_ends_on_request(start_consumer, eff
     first.stop()
 
     second = start_consumer(fail, declare=options)
-    second.facts.wait_for(ConsumerFailed)
+    second.facts.wait_for(EntriesTakenOver)
     assert unplanned_age(second) < 60
-    assert stored_failure(engine).next_at == planned.next_at
+    assert stored_failure(engine) == planned
     assert second.consumer_dead_letters.count() == 0
 
     second.retries.retry(DeadLetterFilter())
@@ -86,6 +86,16 @@ def test_a_wrong_delay_is_refused(make_relay, engine, options):
     relay = make_relay(engine, [ORDERS], start=False)
     with pytest.raises(ConfigurationError, match=r"'billing'.*retry_delay"):
         relay.consumer("billing", stream="orders", **options)(write)
+
+
+@pytest.mark.parametrize(
+    "options", [{"retry_delay": "1d", "retry_delay_max": "5d"}, {"retry_delay": "1h", "max_attempts": 200}]
+)
+def test_delays_that_outlast_the_outbox_row_are_refused(make_relay, engine, options):
+    with pytest.raises(ConfigurationError, match="raise inbox_retention"):
+        make_relay(engine, [ORDERS], start=False).consumer("billing", stream="orders", **options)(write)
+    relay = make_relay(engine, [ORDERS], start=False, inbox_retention="40d")
+    relay.consumer("billing", stream="orders", **options)(write)
 
 
 def test_a_backoff_from_the_settings_is_not_planned(start_consumer, effects, redis_client):

@@ -33,8 +33,8 @@ class RecordedLanes(Lanes):
         super().__init__(capacity=100, depth=100, batch=1)
         self.ids: list[str] = []
 
-    def add(self, name: str, received: Received) -> bool:
-        new = super().add(name, received)
+    def add(self, name: str, received: Received, *, retry_in: float | None = None) -> bool:
+        new = super().add(name, received, retry_in=retry_in)
         if new:
             self.ids.append(received.id)
         return new
@@ -99,7 +99,8 @@ async def test_a_process_that_slept_takes_over_the_entries_of_others_before_it_r
     linger = Linger(0.0, BatchSize(1, shares=False))
     context = ConsumerContext(consumer, settings, facts, lanes)
     flow = mock.Mock(wait_until_free=room, is_paused=lambda: False)
-    shard = ShardReader(context, ConsumerShard(0, ours, safeguards, None), "us", linger, flow)
+    backoffs = mock.Mock(resume=mock.AsyncMock(return_value={}))
+    shard = ShardReader(context, ConsumerShard(0, ours, safeguards, None), "us", linger, flow=flow, backoffs=backoffs)
     keep_name, wait = ours.keep_name, ours.wait
 
     async def sleepy_keep_name(token: str) -> bool:

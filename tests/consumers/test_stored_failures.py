@@ -9,7 +9,7 @@ from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.outbox import column
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter, RejectedError, RetryLater
-from zzol_relay.telemetry import ConsumerDeadLettered, ConsumerFailed
+from zzol_relay.telemetry import ConsumerDeadLettered, ConsumerFailed, EntriesTakenOver
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 
@@ -66,7 +66,7 @@ def test_restarts_during_a_backoff_cost_no_attempt_but_a_retry_does(start_consum
 
     def deploy():
         relay = start_consumer(handler, max_attempts=2, retry_delay=600, retry_delay_max=600)
-        wait_until(lambda: relay.facts.of(ConsumerFailed) or relay.facts.of(ConsumerDeadLettered))
+        wait_until(lambda: relay.facts.of(ConsumerFailed) or relay.facts.of(EntriesTakenOver))
         return relay
 
     add_numbers(redis_client, "A", [1])
@@ -79,11 +79,11 @@ def test_restarts_during_a_backoff_cost_no_attempt_but_a_retry_does(start_consum
         # So a kill during the backoff costs no attempt either.
         assert pending(redis_client)[0]["times_delivered"] == 1
     (retry,) = relay.retries.list()
-    assert (retry.next_at, retry.last_error) == (first.next_at, "ValueError: bug 5")
+    assert (retry.next_at, retry.last_error) == (first.next_at, "ValueError: bug 1")
 
     relay.retries.retry([retry.id])
     relay.facts.wait_for(ConsumerDeadLettered)
-    assert counted == [1, 2, 2, 2, 2, 2]
+    assert counted == [1, 2]
 
 
 @pytest.mark.extended

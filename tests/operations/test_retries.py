@@ -63,6 +63,7 @@ def test_a_retry_ends_when_another_process_succeeds(engine, start_consumer, effe
     retry = the_retry(with_bug)
     with_bug.stop()
     fixed = start_consumer(worker=True)
+    fixed.retries.retry([retry.id])
     effects.wait_for(1)
     assert (fixed.retries.list(), fixed.retries.discard([retry.id])) == ([], 0)
     wait_until(lambda: outbox.column(engine, "SELECT status FROM zzol_relay_failure") == ["ENDED"])

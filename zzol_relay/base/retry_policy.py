@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+_MAX_DOUBLINGS = 64
+"""Limits the exponent of a backoff, which would otherwise overflow."""
+
 
 def backoff(failures: int, jitter: float, *, base: float, cap: float) -> float:
     """Return the number of seconds to wait after ``failures`` consecutive failures.
@@ -9,9 +12,16 @@ def backoff(failures: int, jitter: float, *, base: float, cap: float) -> float:
     The delay starts at ``base`` and doubles with each failure, up to ``cap``. ``jitter`` is a random number from 0 to
     1. It shortens the delay by up to half, so that processes don't all retry at the same moment.
     """
-    # The limit on the exponent prevents an overflow.
-    max_delay = min(cap, base * 2.0 ** min(max(failures - 1, 0), 64))
+    max_delay = min(cap, base * 2.0 ** min(max(failures - 1, 0), _MAX_DOUBLINGS))
     return max_delay * (0.5 + jitter / 2)
+
+
+def total_backoff(max_attempts: int, *, base: float, cap: float) -> float:
+    """Return the longest time that an event can spend in backoff before its last attempt."""
+    waits = max_attempts - 1
+    growing = min(waits, _MAX_DOUBLINGS)
+    delays = [backoff(failures, 1.0, base=base, cap=cap) for failures in range(1, growing + 1)]
+    return sum(delays) + ((waits - growing) * delays[-1] if waits > growing else 0.0)
 
 
 def is_last_attempt(attempts: int, max_attempts: int) -> bool:

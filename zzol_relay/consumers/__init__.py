@@ -52,8 +52,8 @@ Consumers keep running when Redis is out of memory.
 
 **Attempt counts survive a crash,** because Redis stores each entry's delivery count. A process that takes over an entry
 increments the count, since the entry's handler may have crashed the previous process. For the same reason, the count is
-stored before the handler runs. It is decremented again (*refunded*) when the entry has to wait without having failed,
-when its shard is handed over, or when it fails in a new process before its backoff has expired.
+stored before the handler runs. It is decremented again (*refunded*) when the entry has to wait without having failed
+or when its shard is handed over.
 
 **The inbox is a database table,** because a write to Redis couldn't be part of the handler's transaction. Events are
 delivered at least once, and the consumer recognizes duplicates by the event IDs stored in this table.

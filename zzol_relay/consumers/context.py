@@ -24,8 +24,8 @@ class ConsumerContext:
     observe: Observer
     lanes: Lanes
     """The consumer's per-channel queues."""
-    refunds_early_tries: bool = True
-    """Whether to refund an attempt that fails after a takeover, before its backoff has expired.
+    resumes_backoffs: bool = True
+    """Whether an entry that is taken over waits for the rest of its backoff.
 
     False under ``run_consumers``, where each restart is a retry requested by the test rather than a deploy.
     """

@@ -11,7 +11,6 @@ import contextlib
 import functools
 import secrets
 import time
-import uuid
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
@@ -26,6 +25,7 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.keys import AUTO_NAMED_SUFFIX
 from zzol_relay.base.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled, LoopFailed
 from zzol_relay.consumers.context import ConsumerContext
+from zzol_relay.consumers.failures.backoffs import Backoffs
 from zzol_relay.consumers.failures.replay_queue import ReplayQueue
 from zzol_relay.consumers.monitoring.stalls import HeldLanes, Progress
 from zzol_relay.consumers.redis.group import Group, GroupGone, Received
@@ -41,8 +41,6 @@ _log = get_logger("zzol_relay.consumer")
 
 _POLL_SECONDS = 1.0
 _REPLAY_POLL_SECONDS = 1.0
-_MAX_ERROR_CHARS = 200
-"""Maximum length of the error text returned by ``failing()``."""
 
 
 class BatchExecutor(Protocol):
@@ -92,7 +90,7 @@ class ConsumerRunner:
         # A webhook runs no application code, so its events cannot crash the process.
         self._isolation = None if consumer.webhook else isolation
         self._runs_in_threads = not consumer.webhook and not consumer.is_async
-        self._failures = stores.failures
+        self._backoffs = Backoffs(context, stores)
         self._pauses = deployment.pauses
         self._deployment = deployment
         self._settings = context.settings
@@ -105,14 +103,12 @@ class ConsumerRunner:
         token = f"{time.time_ns():020}-{secrets.token_hex(8)}"
         if not context.settings.consumer_name:
             token += AUTO_NAMED_SUFFIX
-        self._shards = tuple(ShardReader(context, shard, token, self._linger, flow=self) for shard in shards)
+        self._shards = tuple(
+            ShardReader(context, shard, token, self._linger, flow=self, backoffs=self._backoffs) for shard in shards
+        )
         self._batch_done = asyncio.Event()
         self._to_refill = {key: asyncio.Event() for key in self._groups}
         self._acks = {shard.group.key: shard.acks for shard in self._shards}
-        # Maps (shard key, entry ID) to the entry's lane and latest failure.
-        self._failing: dict[tuple[str, str], tuple[str, Failing]] = {}
-        # Like _failing, but for entries postponed with RetryLater, which doesn't count as a failure.
-        self._postponed: dict[tuple[str, str], tuple[str, Failing]] = {}
         self._waits_ended = 0
         """The number of calls to ``end_waits``. Used to detect a call made while a handler was running."""
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -137,15 +133,12 @@ class ConsumerRunner:
 
     def failing(self) -> Failing | None:
         """Return the event with the most failures among those awaiting a retry. Thread-safe."""
-        # Omit entries that another process has taken over, since that process reports them.
-        failing = [failing for key, (_, failing) in self._failing.copy().items() if self._lanes.buffer.holds(*key)]
-        failing += self._execution.replays.failing()
-        return max(failing, key=lambda one: one.attempts, default=None)
+        failing = [self._backoffs.worst_failure(), *self._execution.replays.failing()]
+        return max(filter(None, failing), key=lambda one: one.attempts, default=None)
 
     def waiting(self) -> str:
         """Return the ``RetryLater`` reason of one postponed event, or '' if there is none. Thread-safe."""
-        reasons = (each.error for key, (_, each) in self._postponed.copy().items() if self._lanes.buffer.holds(*key))
-        return next(reasons, "") or self._execution.replays.reason()
+        return self._backoffs.reason() or self._execution.replays.reason()
 
     async def end_waits(self) -> None:
         """Immediately retry events that were postponed with ``RetryLater``. For tests; works from any event loop.
@@ -156,8 +149,7 @@ class ConsumerRunner:
 
         async def end() -> None:
             self._waits_ended += 1
-            self._lanes.retry_now({lane for lane, _ in self._postponed.values()})
-            self._postponed = {}
+            self._backoffs.end_postponements()
             self._execution.replays.end_waits()
 
         if self._loop is not None:
@@ -388,8 +380,7 @@ class ConsumerRunner:
         is_applied = result.counts["applied"] == len(result.handled)
         for received in result.handled:
             self._acks[received.key].add(received, is_applied=is_applied)
-            self._failing.pop((received.key, received.id), None)
-            self._postponed.pop((received.key, received.id), None)
+            self._backoffs.finished(received)
         result.retry_in = max(result.retry_in, self._held.record(result))
         self._report_failure(result)
         if len(result.handled) > 1:
@@ -404,21 +395,21 @@ class ConsumerRunner:
     def _report_failure(self, result: LaneResult) -> None:
         first = result.batch.entries[0]
         match result.failure_kind:
-            case FailureKind.FAILED | FailureKind.FAILED_EARLY:
-                self._record_failure(result.batch, result.reason)
+            case FailureKind.FAILED:
+                self._backoffs.failed(result.batch.lane, first, result.reason)
                 self._observe(ConsumerFailed(self.name, first.id, result.reason, first.deliveries))
             case FailureKind.DEAD:
                 self._observe(ConsumerDeadLettered(self.name, first.id, result.reason))
             case FailureKind.ASKED_TO_WAIT:
-                self._record_wait(result.batch, result.reason)
+                self._backoffs.postponed(result.batch.lane, first, result.reason)
             case FailureKind.OUTAGE_FOR_ALL:
-                self._record_failure(result.batch, result.reason)
+                self._backoffs.failed(result.batch.lane, first, result.reason)
             case FailureKind.OUTAGE:
                 self._back_off_lane(result)
 
     def _back_off_lane(self, result: LaneResult) -> None:
         """Delay a lane whose handler needs an unavailable dependency. The worker continues with other lanes."""
-        attempts = self._record_failure(result.batch, result.reason)
+        attempts = self._backoffs.failed(result.batch.lane, result.batch.entries[0], result.reason)
         delay = self._outages.backoff_after(attempts)
         result.retry_in = max(result.retry_in, delay)
         self._observe(LoopFailed(self._outages.name, result.reason, delay))
@@ -431,26 +422,6 @@ class ConsumerRunner:
     def _request_refills(self) -> None:
         for key in self._lanes.buffer.needed_shards():
             self._to_refill[key].set()
-
-    def _record_failure(self, batch: LaneBatch, error: str) -> int:
-        """Record a failure of the batch's first entry, and return how many times that entry has failed."""
-        received = batch.entries[0]
-        key = (received.key, received.id)
-        before = self._failing.get(key)
-        # Include failures caused by outages, even though they don't increase the delivery count.
-        earlier_attempts = 0 if before is None else before[1].attempts
-        attempts = max(received.deliveries, earlier_attempts + 1)
-        # Keep only the first line. SQLAlchemy appends the statement and its parameters, which may contain secrets.
-        line = error.partition("\n")[0][:_MAX_ERROR_CHARS]
-        self._postponed.pop(key, None)
-        self._failing[key] = (batch.lane, Failing(_event_or_entry_id(received), attempts, line))
-        return attempts
-
-    def _record_wait(self, batch: LaneBatch, reason: str) -> None:
-        received = batch.entries[0]
-        key = (received.key, received.id)
-        self._failing.pop(key, None)
-        self._postponed[key] = (batch.lane, Failing(_event_or_entry_id(received), 0, reason))
 
     async def _refill(self, shard: ShardReader) -> None:
         wanted = self._to_refill[shard.group.key]
@@ -490,28 +461,6 @@ class ConsumerRunner:
                 await asyncio.sleep(_REPLAY_POLL_SECONDS)
 
     async def _retry_on_request(self) -> None:
-        """End the backoff of events that an operator has retried or discarded."""
         while True:
             await asyncio.sleep(_REPLAY_POLL_SECONDS)
-            self._failing = {key: kept for key, kept in self._failing.items() if self._lanes.buffer.holds(*key)}
-            self._postponed = {key: kept for key, kept in self._postponed.items() if self._lanes.buffer.holds(*key)}
-            waiting = {}
-            for key, (lane, failing) in (self._failing | self._postponed).items():
-                # Skip malformed entries, which have no event UUID.
-                with contextlib.suppress(ValueError):
-                    waiting[uuid.UUID(failing.event_id)] = key, lane, failing
-            if waiting:
-                lanes = set()
-                for event_id in await self._thread.run(self._failures.due, self.name, waiting):
-                    key, lane, failing = waiting[event_id]
-                    # If the event failed again during the query, leave its new backoff in place.
-                    latest = self._failing.get(key) or self._postponed.get(key)
-                    if latest is not None and latest[1] is failing:
-                        lanes.add(lane)
-                self._lanes.retry_now(lanes)
-
-
-def _event_or_entry_id(received: Received) -> str:
-    """Return the entry's event ID, falling back to its entry ID."""
-    event_id = received.entry.event_id if received.entry is not None else ""
-    return event_id or received.id
+            await self._backoffs.poll()

@@ -20,7 +20,8 @@ import contextlib
 import dataclasses
 import socket
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from types import MappingProxyType
 from typing import Protocol
 
 from zzol_relay.base.background.thread_pool import ThreadPool
@@ -33,6 +34,7 @@ from zzol_relay.consumers.acknowledgements import Acknowledgements
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.data_loss.deleted import DeletedEntries
 from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
+from zzol_relay.consumers.failures.backoffs import Backoffs
 from zzol_relay.consumers.monitoring.blocked_loop import BlockedLoopMonitor
 from zzol_relay.consumers.redis.group import Group, GroupGone, Received
 from zzol_relay.consumers.scheduling.batching import Linger
@@ -75,7 +77,14 @@ class ShardReader:
     """
 
     def __init__(
-        self, context: ConsumerContext, shard: ConsumerShard, token: str, linger: Linger, flow: FlowControl
+        self,
+        context: ConsumerContext,
+        shard: ConsumerShard,
+        token: str,
+        linger: Linger,
+        *,
+        flow: FlowControl,
+        backoffs: Backoffs,
     ) -> None:
         consumer = context.consumer
         settings = context.settings
@@ -94,6 +103,7 @@ class ShardReader:
         self._drain = ShardDrain(context.lanes, group.key)
         self._linger = linger
         self._flow = flow
+        self._backoffs = backoffs
         self._settings = settings
         self._observe = context.observe
         self._store = shard.store
@@ -469,7 +479,7 @@ class ShardReader:
                 if one.deliveries > self._dropped_deliveries.get(one.id, one.deliveries):
                     received[index] = dataclasses.replace(one, deliveries=self._dropped_deliveries[one.id])
             deleted = self._deleted_ids(received)
-            taken += self._add(received)
+            taken += self._add(received, await self._backoffs.resume(received))
             await self._deleted.report(deleted)
             self._report_alive()
             if cursor == "0-0" or is_spilled(cursor):
@@ -492,9 +502,10 @@ class ShardReader:
     def _may_continue(self) -> bool:
         return self._has_lease and not self._safeguards.must_resume(self.group.key)
 
-    def _add(self, received: list[Received]) -> int:
+    def _add(self, received: list[Received], delays: Mapping[str, float] = MappingProxyType({})) -> int:
         self._ignored.count(self._consumer, received)
-        return sum(self._lanes.add(lane_of(self._consumer.stream.name, one), one) for one in received)
+        stream = self._consumer.stream.name
+        return sum(self._lanes.add(lane_of(stream, one), one, retry_in=delays.get(one.id)) for one in received)
 
     async def _trim(self, retention: float) -> float:
         """Trim the shard. Return the age in seconds at which another process trims unread entries, or 0."""

@@ -85,6 +85,15 @@ class FailedAttempt:
     """Whether the event was a dead letter before. Only the recovery of expired claims sets this."""
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class StoredRetry:
+    """An event's next try, which is due in ``due_in`` seconds. ``error`` and ``used_attempt`` describe its last one."""
+
+    error: str
+    due_in: float
+    used_attempt: bool
+
+
 def record_attempts(connection: Connection, tables: Tables, consumer: str, attempts: Sequence[FailedAttempt]) -> None:
     """Record attempts, at most one per event, in the caller's transaction. ``consumer`` is '' for the outbox."""
     if not attempts:
@@ -221,29 +230,23 @@ class FailedAttempts:
 
         return self._db.run("failures", work)
 
-    def record_if_early(self, consumer: str, attempt: FailedAttempt) -> float:
-        """Record an attempt only if it was made before the stored backoff expired, and return the seconds left to wait.
-
-        The stored ``next_at`` is kept unless ``retry_in`` ends later. If the attempt was due, or there was no backoff
-        (a ``RetryLater`` delay doesn't count), record nothing and return 0.
-        """
+    def retries(self, consumer: str, event_ids: Collection[uuid.UUID]) -> dict[uuid.UUID, StoredRetry]:
+        """Return the scheduled retry of each of these events that has one."""
         c = self._t.c
-        of_event = (c.consumer == consumer, c.event_id == attempt.event_id)
-        # Lock the row to avoid overwriting next_at if an operator requests a retry concurrently.
-        chosen = select(c.next_at, c.last_error, utc_now().label("now")).where(*of_event).with_for_update()
+        chosen = select(c.event_id, c.status, c.last_error, seconds_since(c.next_at), ~self._only_waited())
+        found = {}
+        for ids in batched([each.bytes for each in event_ids], _BATCH_ROWS):
+            rows = self._db.read("failures", chosen.where(c.consumer == consumer, c.event_id.in_(ids)))
+            for event_id, status, error, overdue, used_attempt in rows:
+                if status == RETRYING:
+                    retry = StoredRetry(error, max(0.0, -float(overdue)), bool(used_attempt))
+                    found[uuid.UUID(bytes=bytes(event_id))] = retry
+        return found
 
-        def work(connection: Connection) -> float:
-            stored = connection.execute(chosen).first()
-            if stored is None or stored.next_at <= stored.now or stored.last_error.startswith(Wait.ASKED.prefix("")):
-                return 0.0
-            record_attempts(connection, self._db.tables, consumer, [attempt])
-            connection.execute(
-                update(self._t).where(*of_event, c.next_at < stored.next_at), {"next_at": stored.next_at}
-            )
-            left: timedelta = stored.next_at - stored.now
-            return max(left.total_seconds(), attempt.retry_in or 0)
-
-        return self._db.run("failures", work)
+    def _only_waited(self) -> ColumnElement[bool]:
+        """Build a condition that matches events whose last error didn't use up an attempt."""
+        asked_to_wait = self._t.c.last_error.startswith(Wait.ASKED.prefix(""))
+        return or_(asked_to_wait, waits_for_release_or_outage(self._db.tables))
 
     def last_error(self, consumer: str, event_id: uuid.UUID, min_attempts: int) -> str | None:
         """Return the event's last error if it has failed at least ``min_attempts`` times, otherwise None.
@@ -251,12 +254,8 @@ class FailedAttempts:
         Also return None if the last error didn't use up an attempt, as with a pause or an outage.
         """
         c = self._t.c
-        only_waited = or_(
-            c.last_error.startswith(Wait.ASKED.prefix("")),
-            waits_for_release_or_outage(self._db.tables),
-        )
         chosen = select(c.last_error).where(c.consumer == consumer, c.event_id == event_id.bytes)
-        rows = self._db.read("failures", chosen.where(c.attempts >= min_attempts, ~only_waited))
+        rows = self._db.read("failures", chosen.where(c.attempts >= min_attempts, ~self._only_waited()))
         return str(rows[0].last_error) if rows else None
 
     def begin_giving_up(self, consumer: str, attempt: FailedAttempt) -> str:
@@ -299,7 +298,8 @@ class FailedAttempts:
     def end_finished(self) -> None:
         """Mark rows as ENDED once their events are no longer being retried, so that listing retries can skip them."""
         c = self._t.c
-        finished = (c.status == RETRYING, is_retrying(self._db.tables).is_not(True))
+        # Skip the events in backoff, which may be many. They can hardly finish before their next try is due.
+        finished = (c.status == RETRYING, c.next_at <= utc_now(), is_retrying(self._db.tables).is_not(True))
 
         def work(connection: Connection) -> int:
             now = connection.execute(select(utc_now())).scalar_one()

@@ -10,6 +10,7 @@ from sqlalchemy import Column, ColumnElement, Connection, Row, Select, Table, fu
 from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.batches import batched
+from zzol_relay.base.config.retention import max_hold_seconds
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.by_key import MAX_KEYS, delete_by_key, deletes_by_key
 from zzol_relay.base.database.connections.connection import Database
@@ -36,15 +37,6 @@ _START_OF_CONSUMER = "/start-"
 _KeysOf = Callable[[str, int], Sequence[str]]
 _Page = tuple[Sequence[Row[Any]], int]
 """The rows that a batch found, and the number it deleted. A row is kept if it no longer matches when deleted."""
-
-
-def max_hold_seconds(settings: Settings, keep: float = 0.0) -> float:
-    """Return the maximum number of seconds that the outbox keeps an event that a consumer group hasn't handled.
-
-    The inbox remembers events for just as long. Otherwise, repairing Redis data loss would make the other groups handle
-    them a second time.
-    """
-    return max(settings.inbox_retention, settings.retention, keep)
 
 
 class CleanupStore:

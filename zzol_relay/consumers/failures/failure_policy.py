@@ -5,7 +5,6 @@ Handlers and webhooks share this policy. An entry that is waiting for a retry bl
 | The handler | Uses up an attempt | Listed in ``retries`` |
 |---|---|---|
 | raises an exception or exceeds its ``timeout`` | yes | yes, until the event becomes a dead letter |
-| raises in a new process before the stored backoff has expired | no | yes |
 | raises ``RetryLater`` | no | yes |
 | hits an outage, or causes an error that looks like one | no | yes, if the database is reachable |
 | can't start because a dependency is unavailable | no | only if a table or privilege is missing |
@@ -65,7 +64,6 @@ class FailurePolicy:
         self._settings = context.settings
         self._observe = context.observe
         self._failures = context.failures
-        self._refunds_early_tries = context.refunds_early_tries
         self._recorder = recorder
         self._in_transaction = in_transaction
         self._is_sqlite = is_sqlite
@@ -118,13 +116,6 @@ class FailurePolicy:
         is_no_event = isinstance(error, InvalidEventError) and error.field == "entry"
         # Retrying can't help if the entry isn't a valid event, earlier events are missing, or writes were committed.
         is_non_retryable = is_permanent or is_no_event or isinstance(error, OutOfOrderError | PartlyCommittedError)
-        is_taken_over = received.deliveries > 1 and not received.was_tried_here
-        may_be_early = is_taken_over and self._refunds_early_tries and not is_non_retryable
-        if may_be_early and (delay := await self._recorder.record_if_early(received, error, min_delay)):
-            _log.warning(
-                "handling an entry failed", extra={**log_fields, "again_in": round(delay, 3), **event}, exc_info=logged
-            )
-            return LaneResult(batch, FailureKind.FAILED_EARLY, text, alone=True, retry_in=delay, refunded=[received])
         if is_non_retryable or is_last_attempt(received.deliveries, self._settings.max_attempts):
             await self._recorder.record(received, error, None)
             # ``on_give_up`` is for events that have used up their attempts. The others need an operator.

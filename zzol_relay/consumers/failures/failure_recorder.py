@@ -52,17 +52,6 @@ class FailureRecorder:
             log_failure(_log, "could not record a failed attempt in the database", problem, event_id=event_id)
             return True
 
-    async def record_if_early(self, received: Received, error: Exception, min_delay: float) -> float:
-        """Record a failure only if the stored backoff hasn't expired. Return the seconds remaining, or 0."""
-        attempt = self._attempt(received, self.report(received, error), min_delay)
-        if attempt is None:
-            return 0.0
-        try:
-            return await self._threads.run(self._stores.failures.record_if_early, self._consumer.name, attempt)
-        except Exception as problem:
-            log_failure(_log, "could not record a failed attempt in the database", problem, entry_id=received.id)
-            return 0.0
-
     async def record_outage(self, received: Received, error: Exception, retry_in: float) -> bool:
         """Record an apparent outage. Return True if the database responded, in which case the event may be the cause.
 

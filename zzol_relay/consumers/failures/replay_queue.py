@@ -19,11 +19,10 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import NamedTuple
 
 from sqlalchemy import Connection
-from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.background.thread_pool import ThreadPool
-from zzol_relay.base.database.connections.errors import is_outage
 from zzol_relay.base.deployment.sql.heartbeat import Failing
+from zzol_relay.consumers.failures.operator_actions import OperatorActions
 from zzol_relay.consumers.sql.dead_letter_queue import DeadLetterQueue, PendingReplay, Replay
 
 _UNORDERED_LANES = 64
@@ -73,7 +72,7 @@ class ReplayQueue:
         self._tried: PendingReplay | None = None
         """The last replay tried in this round, or None if it was postponed again."""
         self._has_changed = False
-        self._latest_actions: list[int] | None = None
+        self._actions = OperatorActions(dead_letters)
 
     @property
     def has_waits(self) -> bool:
@@ -165,20 +164,9 @@ class ReplayQueue:
     async def _needs_scan(self, seconds_since_scan: float) -> bool:
         if self._waiting_rows <= max(_SMALL_QUEUE_ROWS, seconds_since_scan * _IDLE_ROWS_PER_SECOND):
             return True
-        if await self._has_operator_acted():
+        if await self._thread.run(self._actions.have_changed):
             self.request_scan()
         return self._has_changed and self._waiting_rows <= seconds_since_scan * _MAX_SKIPPED_ROWS_PER_SECOND
-
-    async def _has_operator_acted(self) -> bool:
-        before = self._latest_actions
-        try:
-            self._latest_actions = await self._thread.run(self._dead_letters.latest_actions)
-        except DBAPIError as error:
-            if is_outage(error):
-                raise
-            # A process that doesn't run cleanup may lack permission to read the audit log. Assume there was a change.
-            return True
-        return self._latest_actions != before
 
     def _end_expired_waits(self) -> list[PendingReplay]:
         now = time.monotonic()

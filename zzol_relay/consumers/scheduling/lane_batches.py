@@ -35,8 +35,6 @@ class FailureKind(Enum):
 
     FAILED = auto()
     """The handler failed, and the entry will be retried."""
-    FAILED_EARLY = auto()
-    """Like ``FAILED``, but a new process tried the entry before its backoff had ended."""
     DEAD = auto()
     """The entry became a dead letter."""
     ASKED_TO_WAIT = auto()

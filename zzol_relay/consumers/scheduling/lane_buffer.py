@@ -8,8 +8,7 @@ To keep one lane from using up the capacity of the others, each lane's backlog i
    in Redis, through ``to_find`` and ``found``.
 
 Once either of the first two tiers is half full, delayed lanes are evicted from it. A process keeps about
-``consumer_capacity`` entries in memory, and stops reading when its handlers can't keep up, or when the number of
-waiting lanes reaches about ten times that setting.
+``consumer_capacity`` entries in memory, and stops reading when its handlers can't keep up, or at ``MAX_LANES`` lanes.
 
 Two rules ensure that a lane that could run can always load its first entry:
 
@@ -34,7 +33,8 @@ from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.scheduling.lane_state import EntryKey, Lane, QueuedEntry, key_of
 
 _IDS_PER_ENTRY = 20
-"""The capacity for IDs, as a multiple of the capacity for full entries."""
+"""The capacity for IDs beyond each lane's first, as a multiple of the capacity for full entries."""
+MAX_LANES = 200_000
 
 
 class LaneBuffer:
@@ -75,12 +75,21 @@ class LaneBuffer:
     def free(self) -> int:
         """How many more entries can be added."""
         with self._lock:
-            return max(0, min(self._capacity - self._loaded, self._max_ids - len(self._held)))
+            return max(0, min(self._capacity - self._loaded, self._free_ids))
 
     @property
     def lane_count_if_full(self) -> int:
-        """The number of lanes if the capacity for IDs is exhausted, otherwise 0. Only waiting lanes can exhaust it."""
-        return len(self._lanes) if len(self._held) >= self._max_ids else 0
+        """The number of lanes if there is no room for more IDs, otherwise 0. Only waiting lanes can use it all up."""
+        return len(self._lanes) if self._free_ids <= 0 else 0
+
+    @property
+    def _further_ids(self) -> int:
+        """The number of IDs beyond each lane's first."""
+        return len(self._held) - len(self._lanes)
+
+    @property
+    def _free_ids(self) -> int:
+        return min(self._max_ids - self._further_ids, MAX_LANES - len(self._lanes))
 
     def holds(self, stream_key: str, entry_id: str) -> bool:
         return (stream_key, entry_id) in self._held
@@ -133,8 +142,8 @@ class LaneBuffer:
                     if one is None:
                         break
                     deliveries = max(one.deliveries, item.received.deliveries)
-                    was_tried = item.received.was_tried_here
-                    item.received = dataclasses.replace(one, deliveries=deliveries, was_tried_here=was_tried)
+                    has_own_lane = item.received.has_own_lane
+                    item.received = dataclasses.replace(one, deliveries=deliveries, has_own_lane=has_own_lane)
                     item.loaded = True
                     self._loaded += 1
                 self._on_refill(lane)
@@ -195,12 +204,13 @@ class LaneBuffer:
 
     # The scheduler calls the following methods, with the lock held.
 
-    def add(self, lane: Lane, received: Received) -> None:
+    def add(self, lane: Lane, received: Received, due_at: float | None) -> None:
         """Add an entry at the end of the lane, in the first tier that has capacity."""
         if lane.spilled or not self._has_capacity(lane):
             lane.spill(received)
         else:
             self._append(lane, received)
+            lane.items[-1].due_at = due_at
 
     def request_refill(self, lane: Lane) -> None:
         """Register the lane with ``to_load`` or ``to_find`` if it is running low on entries."""
@@ -218,7 +228,7 @@ class LaneBuffer:
             if lane.delayed:
                 for item in lane.items:
                     self._unload(item)
-        if lane.delayed and len(self._held) > self._max_ids // 2:
+        if lane.delayed and self._further_ids > self._max_ids // 2:
             while len(lane.items) > keep:
                 item = lane.items.pop()
                 self.release(item)
@@ -274,7 +284,7 @@ class LaneBuffer:
         if size < reserved:
             return True
         # For example, with a limit of 20,000 IDs, a lane may grow to 2,500 as long as the total stays below 10,000.
-        return len(self._held) < self._max_ids // 2 and size < self._max_ids // 8
+        return self._further_ids < self._max_ids // 2 and size < self._max_ids // 8
 
     def _append(self, lane: Lane, received: Received) -> None:
         item = QueuedEntry(received, loaded=True)

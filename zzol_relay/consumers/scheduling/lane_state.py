@@ -33,6 +33,8 @@ class QueuedEntry:
     waiting_since: float | None = None
     has_returned: bool = False
     """The handler raised an exception for this entry without crashing this process, so it isn't a crash suspect."""
+    due_at: float | None = None
+    """When a retry that another process scheduled is due. The lane begins that backoff once the entry is first."""
 
     @property
     def is_new(self) -> bool:
@@ -42,6 +44,8 @@ class QueuedEntry:
 @dataclasses.dataclass(slots=True)
 class Lane:
     name: str
+    shared_name: str = ""
+    """If the lane holds just one waiting event without a key, the lane that it came from and still locks."""
     items: deque[QueuedEntry] = dataclasses.field(default_factory=deque)
     waiting: list[QueuedEntry] = dataclasses.field(default_factory=list)
     """Entries that wait for earlier events."""
@@ -84,10 +88,10 @@ class Lane:
         self.limit = result.limit
         self.seconds_per_entry = result.seconds_per_entry
         # Don't blame this lane if its first try failed together with other lanes: any of them may have been slow.
-        has_raised = result.failure_kind in (FailureKind.FAILED, FailureKind.FAILED_EARLY, FailureKind.DEAD)
+        has_raised = result.failure_kind in (FailureKind.FAILED, FailureKind.DEAD)
         has_failed = has_raised or (was_retry and not result.handled)
         self.failed_slowly = has_failed and now - self.taken_at >= _SLOW_FAILURE_SECONDS
-        if result.failure_kind in (FailureKind.FAILED, FailureKind.FAILED_EARLY):
+        if result.failure_kind is FailureKind.FAILED:
             self.backoff_ends_at = now + result.retry_in
         elif not result.handled:
             self.backoff_ends_at = None

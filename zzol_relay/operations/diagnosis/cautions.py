@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from zzol_relay.base.config.retention import max_hold_seconds
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.base.redis.keys import logical_stream
 from zzol_relay.base.requirements.server_requirements import Caution, Check
-from zzol_relay.cleanup.sql.store import max_hold_seconds
 from zzol_relay.operations.diagnosis.disagreements import deployment_settings, settings_resolver
 from zzol_relay.operations.formatting import first_five, format_duration
 from zzol_relay.operations.sample import Sample

@@ -112,7 +112,7 @@ class RetryStore(FailureList[Retry, int]):
         of_consumers = [each for each in letters if each.consumer]
         if action == "discard":
             of_consumers = [each for each in of_consumers if self._discard_in_inbox(connection, each)]
-        # Consumers poll next_at every second. Reset it for discards too, so that the consumer wakes up and
+        # Consumers read next_at after each audited action. Reset it for discards too, so that the consumer wakes up and
         # skips the event.
         ids = sorted(each.id for each in (*of_outbox, *of_consumers))
         connection.execute(update_by_key(self._t).where(self._t.c.id.in_(ids)).values(next_at=utc_now()))
