@@ -38,6 +38,7 @@ _MYSQLCLIENT_METHODS: dict[str, str | None] = {
     "ping": "",
 }
 """mysqlclient's methods that can end a transaction, with the SQL that they stand for. None means their argument."""
+_NO_MORE_RESULTS = -1
 
 
 class CommandListener(Protocol):
@@ -77,10 +78,14 @@ class CommandHook:
     def has_unread_reply(self) -> bool:
         """Return whether the last command may still fail, like a procedure that has returned only its first result."""
         driver: Any = self._driver()
-        if self._is_mysqlclient:
-            return bool(driver.open and driver.more_results())
-        result = driver._result
-        return bool(getattr(result, "has_next", False) or getattr(result, "unbuffered_active", False))
+        if not self._is_mysqlclient:
+            result = driver._result
+            return bool(getattr(result, "has_next", False) or getattr(result, "unbuffered_active", False))
+        try:
+            # Unlike more_results(), this exists in every version, and fails while rows are being streamed.
+            return bool(driver.open and driver.next_result() != _NO_MORE_RESULTS)
+        except driver.Error as error:
+            raise DBAPIError.instance(None, None, error, driver.Error) from error
 
     def send(self, command: int, sql: str | bytes) -> Any:
         """Stand in for ``_execute_command``. For an async driver, the result is awaitable."""
@@ -144,7 +149,7 @@ def _is_mysqlclient(driver: object) -> bool:
 def _install(driver: Any, connection: Connection, adapter: Any) -> CommandHook | None:
     is_mysqlclient = _is_mysqlclient(driver)
     names = list(_MYSQLCLIENT_METHODS) if is_mysqlclient else [_SEND]
-    if not hasattr(driver, "more_results" if is_mysqlclient else "_result"):
+    if not is_mysqlclient and not hasattr(driver, "_result"):
         return None
     # If the application has replaced a method on this connection, leave it in place.
     if not all(hasattr(type(driver), name) and name not in vars(driver) for name in names):
