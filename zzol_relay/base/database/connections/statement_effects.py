@@ -1,4 +1,7 @@
-"""Tell from a statement's text what it can do to the open transaction."""
+"""Tell from a statement's text what it can do to the open transaction.
+
+The statements that commit follow "Statements That Cause an Implicit Commit" in the manuals of MySQL and MariaDB.
+"""
 
 from __future__ import annotations
 
@@ -18,27 +21,39 @@ class Effect(enum.Enum):
 
 
 _FLAGS = re.IGNORECASE | re.DOTALL | re.VERBOSE
-_COMMENT = rb"/\*(?!M?!).*?\*/ | (?:--\s|\#)[^\n]*"
-_PREFIX = rb"(?> (?: \s | /\*M?!\d* | %b | SET\s+STATEMENT\s.*?\sFOR\s )* )" % _COMMENT
-"""What may precede a statement's first word. The server runs the contents of a ``/*! ... */`` comment."""
+_COMMENT = r"/\*(?!M?!).*?\*/ | --(?!\S)[^\n]* | \#[^\n]*"
+# The server executes the content of a comment such as /*!50000 ... */, so only its delimiters are skipped.
+_GAP = rf"(?> \s | /\*M?!\d* | \*/ | {_COMMENT} )"
+_PREFIX = rf"{_GAP}*+ (?:SET {_GAP}++ STATEMENT \b .*? \b FOR {_GAP}++)?"
+_COMMITTING = rf"""
+        CREATE (?! {_GAP}++ (?:OR {_GAP}++ REPLACE {_GAP}++)? TEMPORARY \b)
+      | DROP (?! {_GAP}++ (?:TEMPORARY|PREPARE) \b)
+      | BEGIN (?! {_GAP}++ NOT \b)
+      | RESET (?! {_GAP}++ PERSIST \b)
+      | ANALYZE (?= {_GAP}++ (?:TABLES?|LOCAL|NO_WRITE_TO_BINLOG) \b)
+      | LOAD {_GAP}++ INDEX
+      | SET {_GAP}++ (?:PASSWORD | DEFAULT {_GAP}++ ROLE)
+      | SET \b (?:[^'"]*? [\s,.] | \s*) (?:@@)? AUTOCOMMIT (?= \s* :?= (?! \s* '? (?:0|OFF|FALSE) \b))
+      | ALTER | BACKUP | CACHE | CHANGE | CHECK | COMMIT | FLUSH | GRANT | IMPORT | INSTALL | LOCK | OPTIMIZE | RENAME
+      | REPAIR | REVOKE | START | STOP | TRUNCATE | UNINSTALL
+"""
+_POSSIBLY_COMMITTING = rf"EXECUTE | UNLOCK | XA {_GAP}++ END | BEGIN | SET \b [^;]*? \b AUTOCOMMIT (?! \s* = \s* 0)"
+"""Whether these commit depends on the session's state, or on other statements that they run."""
 
+_COMMITS = re.compile(rf"{_PREFIX} ({_COMMITTING}) \b".encode(), _FLAGS)
+_MAY_COMMIT = re.compile(rf"{_PREFIX} (?:{_COMMITTING} | {_POSSIBLY_COMMITTING}) \b".encode(), _FLAGS)
 _WHOLE_STATEMENT = re.compile(
     rb"\s* (?: (?P<COMMIT>COMMIT) | (?P<ROLLBACK>ROLLBACK) | (?P<NONE>RELEASE\s+SAVEPOINT\s+[\w`\"]+) ) [\s;]*", _FLAGS
 )
-_COMMITTING = re.compile(
-    _PREFIX
-    + rb"""(?: COMMIT | BEGIN | START | STOP | XA\s+END | EXECUTE | LOCK | UNLOCK
-             | (?:CREATE|DROP) (?!\s+(?:OR\s+REPLACE\s+)?TEMPORARY\b) | ALTER | RENAME | TRUNCATE | GRANT | REVOKE
-             | ANALYZE | CHECK | OPTIMIZE | REPAIR | FLUSH | RESET | CHANGE | BACKUP | INSTALL | UNINSTALL
-             | (?:CACHE|LOAD)\s+INDEX | SET\s+(?:PASSWORD|DEFAULT\s+ROLE)
-             | SET\b[^;]*?\bAUTOCOMMIT (?!\s*=\s*(?:0|OFF)\b)
-           )\b""",
-    _FLAGS,
-)
-"""The statements with an explicit or implicit commit in MySQL and MariaDB. ``EXECUTE`` may run any of them."""
 _SEMICOLON_OR_TEXT = re.compile(
-    rb"""; | '[^'\\]*(?:\\.[^'\\]*)*' | "[^"\\]*(?:\\.[^"\\]*)*" | `[^`]*` | %b""" % _COMMENT, _FLAGS
+    rf"""; | '[^'\\]*(?:\\.[^'\\]*)*' | "[^"\\]*(?:\\.[^"\\]*)*" | `[^`]*` | {_COMMENT}""".encode(), _FLAGS
 )
+
+
+def committing_keyword(sql: str) -> str | None:
+    """Return the statement's first word if the statement is sure to commit on MySQL or MariaDB."""
+    found = _COMMITS.match(sql.encode(errors="replace"))
+    return re.split(rb"\W", found[1])[0].decode().upper() if found else None
 
 
 def effect_of(sql: str | bytes) -> Effect:
@@ -51,6 +66,6 @@ def effect_of(sql: str | bytes) -> Effect:
     if b";" in text:
         starts += [token.end() for token in _SEMICOLON_OR_TEXT.finditer(text) if token[0] == b";"]
     for start in starts:
-        if _COMMITTING.match(text, start):
+        if _MAY_COMMIT.match(text, start):
             return Effect.MAY_COMMIT
     return Effect.UNKNOWN
