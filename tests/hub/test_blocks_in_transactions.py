@@ -72,3 +72,33 @@ async def test_with_an_async_session(engine, relay_tables, make_relay):
         await relay.aunblock(session, "joe")
     await async_engine.dispose()
     assert column(engine, BLOCKED) == [b"o'neil\\"]
+
+
+@ON_ONE_DATABASE
+async def test_a_block_reaches_the_hubs_of_other_databases(engine, relay_tables, sqlite_engine, make_relay, serve):
+    served = await serve(relay=make_relay(sqlite_engine, start=False))
+    relay = make_relay(engine, start=False)
+    eve = await player(served, "eve")
+    with relay.begin(engine) as connection:
+        relay.block(connection, "eve")
+    assert await eve.closed() == 3503
+    await served.relay.__aexit__()
+
+
+async def test_a_hub_enforces_a_block_that_commits_after_a_later_one(
+    engine, relay_tables, make_relay, serve, monkeypatch
+):
+    monkeypatch.setattr(enforced, "READ_INTERVAL_SECONDS", 0.05)
+    served = await serve(relay=make_relay(engine, start=False))
+    # In polling mode, and without a worker, no copy reaches Redis.
+    relay = make_relay(engine, mode="polling", start=False)
+    early, late = await player(served, "early"), await player(served, "late")
+    with relay.begin(engine) as slow:
+        relay.block(slow, "early")
+        with relay.begin(engine) as fast:
+            relay.block(fast, "late")
+        assert await late.closed() == 3503
+        await until(lambda: served.hub._blocks._revision)
+        assert early.websocket.close_code is None
+    assert await early.closed() == 3503
+    await served.relay.__aexit__()

@@ -3,8 +3,7 @@ const { createHash, createHmac, randomUUID, timingSafeEqual } = require("node:cr
 const { readFileSync } = require("node:fs");
 const { createServer } = require("node:http");
 const { text } = require("node:stream/consumers");
-
-const { env } = process;
+const { env } = process, BLOCK_URL = `${env.RELAY_URL ?? "http://127.0.0.1:8000"}/api/block_user`;
 const pool = require("mysql2/promise").createPool(env.ZZOL_DATABASE_URL);
 pool.on("connection", (db) => db.query("SET wait_timeout = 60, lock_wait_timeout = 50").on("error", console.error));
 const TABLES = [
@@ -85,9 +84,8 @@ async function apply(sql, { id, channel: room, type, data, sender }) {
     await sql(`INSERT INTO game_result (room, winner, taps) SELECT room, name, taps FROM game_player
       WHERE room = ? AND NOT kicked ORDER BY taps DESC, name LIMIT 1`, room);
   } else if (type === "kicked") {
-    const block = { ...data, channel: room, expire_at: Math.floor(Date.now() / 1000) + 24 * 3600 };
-    const request = { method: "POST", headers: { "X-API-Key": env.ZZOL_API_KEY }, body: JSON.stringify(block) };
-    const { error } = await (await fetch(`${env.RELAY_URL ?? "http://127.0.0.1:8000"}/api/block_user`, request)).json();
+    const body = JSON.stringify({ ...data, channel: room, expire_at: Math.floor(Date.now() / 1000) + 24 * 3600 });
+    const { error } = await (await fetch(BLOCK_URL, { method: "POST", headers: { "X-API-Key": env.ZZOL_API_KEY }, body })).json();
     if (error) throw new Error(error.message);
   }
   await record(sql, room, "state", await stateOf(sql, room));
