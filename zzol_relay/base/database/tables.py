@@ -42,6 +42,7 @@ UNCLAIMED = bytes(16)
 """The ``claim_token`` of an event that nobody has claimed."""
 PROCEDURE_TOKEN = b"zzol_record(sql)"
 """The ``claim_token`` of rows inserted by ``CALL zzol_record``. No process owns it, and ``binlog`` watches for it."""
+MAX_CAUSE = 400
 _OPTIONS: dict[str, Any] = {
     "mysql_engine": "InnoDB",
     "mysql_charset": "utf8mb4",
@@ -204,6 +205,51 @@ class Tables:
             Column("detail", blob(), nullable=False),
             self._index("relay_audit", "at", "at"),
         )
+        # One row per replay, retry or discard, however many letters it covers. No handler writes to this table.
+        self.job = self._table(
+            "relay_job",
+            # The dashboard's confirmation form chooses the ID, so that a form that is sent twice starts one job.
+            Column("id", ascii_name(32), primary_key=True),
+            # The action of the job's audit entries.
+            Column("action", ascii_name(32), nullable=False),
+            Column("actor", unicode_name(128), nullable=False),
+            # How many letters the operator confirmed, if there was a confirmation.
+            Column("expected", Integer),
+            Column("moved", Integer, nullable=False),
+            # running, done, stopped or failed. If it's failed, ``error`` has the exception's type.
+            Column("state", ascii_name(16), nullable=False),
+            Column("error", unicode_name(128), nullable=False),
+            Column("stop_requested_by", unicode_name(128), nullable=False),
+            Column("started_at", utc_datetime(), nullable=False),
+            # When the latest batch was written. The job expires together with that batch's audit entry.
+            Column("active_at", utc_datetime(), nullable=False),
+            self._index("relay_job", "active", "active_at"),
+        )
+        # What became of each letter in a job.
+        self.job_item = self._table(
+            "relay_job_item",
+            Column("job_id", ascii_name(32), primary_key=True),
+            Column("position", Integer, primary_key=True, autoincrement=False),
+            # Usually 1. A row without a letter_id stands for this many letters, such as those that the cleanup merged.
+            Column("letters", Integer, nullable=False),
+            Column("letter_id", BigInteger),
+            Column("event_id", uuid_bytes()),
+            Column("channel", unicode_name(MAX_CHANNEL)),
+            Column("consumer", ascii_name(MAX_NAME), nullable=False),
+            Column("event_type", ascii_name(MAX_TYPE), nullable=False),
+            # The type and location of the exception that the letter had before the job. Never its message.
+            Column("cause", unicode_name(MAX_CAUSE), nullable=False),
+            Column("outcome", ascii_name(16), nullable=False),
+            # Why the letter was skipped, and who else had acted on it.
+            Column("reason", ascii_name(16), nullable=False),
+            Column("other_actor", unicode_name(128), nullable=False),
+            # Names the attempt that will set the outcome. NULL once the outcome is final.
+            Column("waits_for", ascii_name(128)),
+            Column("created_at", utc_datetime(), nullable=False),
+            self._index("relay_job_item", "outcome", "job_id", "outcome", "position", "letters"),
+            self._index("relay_job_item", "event", "event_id"),
+            self._index("relay_job_item", "waiting", "waits_for"),
+        )
         self.secret = self._table(
             "relay_secret",
             Column("name", ascii_name(32), primary_key=True),
@@ -333,6 +379,8 @@ class Tables:
             Column("next_at", utc_datetime(), nullable=False),
             # The error for on_give_up, stored before the first call. From then on, the handler doesn't run again.
             Column("give_up_error", unicode_name(MAX_ERROR)),
+            # Set while a consumer runs a retry. Its process renews the time, so the mark expires if that process dies.
+            Column("running_until", utc_datetime()),
             self._unique("relay_failure", "event", "event_id", "consumer"),
             self._index("relay_failure", "status", "status", "consumer", "id"),
             self._index("relay_failure", "last", "last_at"),
