@@ -13,6 +13,7 @@ GRANT SELECT ON `game`.`zzol_relay_instance` TO 'zzol_operator'@'%';
 GRANT SELECT, UPDATE (progress) ON `game`.`zzol_relay_duty` TO 'zzol_operator'@'%';
 GRANT SELECT, INSERT ON `game`.`zzol_relay_audit` TO 'zzol_operator'@'%';
 GRANT SELECT, INSERT ON `game`.`zzol_relay_secret` TO 'zzol_operator'@'%';
+GRANT SELECT, INSERT, DELETE ON `game`.`zzol_relay_logout` TO 'zzol_operator'@'%';
 GRANT SELECT, INSERT, UPDATE ON `game`.`zzol_relay_shard` TO 'zzol_operator'@'%';
 GRANT SELECT ON `game`.`zzol_relay_check` TO 'zzol_operator'@'%';
 GRANT SELECT, UPDATE (durable_epoch) ON `game`.`zzol_relay_stream` TO 'zzol_operator'@'%';

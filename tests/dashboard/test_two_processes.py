@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy.exc import OperationalError
 
 from tests.support.cli import WORKER
-from tests.support.dashboard import PASSWORD, READONLY
+from tests.support.dashboard import PASSWORD, READONLY, resume_form
 from tests.support.dashboard_jobs import RoundRobin, admin_of, blocked_discard, stop_path, wait_for_state
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import add_consumer_dead_letter, column, execute, make_dead, record
@@ -159,7 +159,7 @@ def test_the_main_actions_work_with_each_request_going_to_the_other_process(prod
     add_undone(engine, 1)
     run_job("undone", "discard")
     submit("/pauses/pause", {"subject": "stream:room", "reason": "deploy"})
-    submit("/pauses/resume", {"subject": "stream:room"})
+    submit("/pauses/resume", resume_form(visitor))
     done = [(entry.action, entry.affected) for entry in reversed(producer.dead_letters.audit())]
     actions = ["replay", "consumer-replay", "discard", "consumer-discard"]
     actions += ["retries-retry", "retries-discard", "undone-discard", "pause", "resume"]

@@ -14,7 +14,7 @@ from django.urls import path, reverse
 
 from tests.django.project import logins
 from tests.django.project import settings as project_settings
-from tests.support.dashboard import Visitor
+from tests.support.dashboard import Visitor, resume_form
 from zzol_relay import ConfigurationError
 from zzol_relay.django import dashboard_urls, get_relay
 
@@ -85,6 +85,9 @@ def test_a_change_is_noted_with_the_name_of_the_user_and_other_sites_cannot_make
     assert admin.post("/pauses/pause", PAUSE).place.startswith("/ops/relay/")
     assert [pause.reason for pause in get_relay().pauses.list()] == ["für Ann"]
     assert "änne (dashboard)" in admin.get("/audit").text
+    assert admin.post("/pauses/pause", PAUSE | {"reason": "another"}).status == 409
+    assert admin.post("/pauses/resume", resume_form(admin)).place.startswith("/ops/relay/pauses?")
+    assert get_relay().pauses.list() == []
 
 
 @pytest.mark.extended

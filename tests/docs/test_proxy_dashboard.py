@@ -57,6 +57,11 @@ def test_a_login_stays_on_https_and_gets_a_secure_cookie(
         assert "Secure" in attributes
         assert ask(proxy, private, login.place, {"Cookie": cookie}).status == 200
 
+        headers |= {"Cookie": cookie, "Accept": "text/html", "Referer": f"https://127.0.0.1:{private}{mount}/pauses"}
+        assert ask(proxy, private, f"{mount}/logout", headers, "a=").place == f"{mount}/login"
+        refused = ask(proxy, private, f"{mount}/pauses/pause", headers, "subject=all&reason=a")
+        assert (refused.status, 'name="next" value="/pauses"' in refused.text) == (401, True)
+
 
 def test_forwarded_headers_of_a_client_are_overwritten(name, backend, tmp_path):
     port, scopes = backend

@@ -126,7 +126,7 @@ def test_a_pause_is_shown_everywhere_until_it_is_lifted(engine, database_url, re
     env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}
     (event,) = outbox.record(producer, engine)
     assert run_cli("pause", "all", "--reason", "a restore", "--by", "ann", **env).out == "paused\n"
-    assert run_cli("pause", "all", "--reason", "another", **env).out == "paused already\n"
+    assert run_cli("pause", "all", "--reason", "a restore", "--by", "ann", **env).out == "paused already\n"
     assert "Everything is paused by ann: a restore" in run_cli("status", **env).out
     assert "zzol-relay resume all" in run_cli("dead-letters", "list", **env).err
     reader = visit()

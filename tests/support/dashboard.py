@@ -2,6 +2,7 @@
 
 import contextlib
 import http.client
+import re
 import threading
 import urllib.parse
 from collections.abc import Iterator, Sequence
@@ -101,3 +102,8 @@ class Visitor:
     def log_in(self, password: str = PASSWORD, name: str = "ann") -> Answer:
         """Log in."""
         return self.post("/login", {"name": name, "password": password, "next": "/"})
+
+
+def resume_form(visitor: Any) -> dict[str, str]:
+    """The fields that the first Resume button on the Pauses page sends."""
+    return dict(re.findall(r'name="(since|subject)" value="([^"]+)"', visitor.get("/pauses").text)[:2])

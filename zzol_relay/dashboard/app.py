@@ -29,8 +29,9 @@ from zzol_relay.dashboard.history import HistoryPage
 from zzol_relay.dashboard.job_pages import job_routes
 from zzol_relay.dashboard.live import Live
 from zzol_relay.dashboard.login import Login
+from zzol_relay.dashboard.logouts import Logouts
 from zzol_relay.dashboard.overview import OverviewPages
-from zzol_relay.dashboard.pages import Site
+from zzol_relay.dashboard.pages import Site, page_to_return_to
 from zzol_relay.dashboard.pauses import PausePages
 from zzol_relay.dashboard.root_path import RestorePrefix
 from zzol_relay.dashboard.scheduled import ScheduledPages
@@ -66,9 +67,12 @@ def make_dashboard(
     allows any host.
     """
     lifetime = to_seconds("session_lifetime", session_lifetime)
+    logouts = Logouts(
+        lambda: operator.parts.logouts, lambda *args, **kwargs: site.fetch(*args, **kwargs), lifetime=lifetime
+    )
     sessions = Sessions(
-        access, lifetime=lifetime, secret=lambda: site.fetch(operator.parts.secret, "dashboard")
-    )  # fmt: skip
+        access, logouts, lifetime=lifetime, secret=lambda: site.fetch(operator.parts.secret, "dashboard")
+    )
     live = Live(Sampler(operator, hour=True).sample)
     site = Site(operator, sessions, live, payloads=payloads, hidden_types=_hidden_patterns(hidden_types))
     login, overview, events, pauses = Login(site), OverviewPages(site), EventPages(site), PausePages(site)
@@ -82,6 +86,9 @@ def make_dashboard(
         except AuthRefusedError as refused:
             return _refusal_response(refused.refusal)
         except (SQLAlchemyError, SchemaError):
+            if site.can_log_in(request):
+                text = "The dashboard can't check your session without its database. Enter the password to see why."
+                return site.login_form(request, page_to_return_to(request), text, 503, has_session=True)
             viewer = None
         return site.render(request, "error.html", viewer, status=status, error=text)
 
@@ -92,7 +99,7 @@ def make_dashboard(
     routes = [
         Route("/login", login.form, methods=["GET"]),
         Route("/login", login.log_in, methods=["POST"]),
-        Route("/logout", site.action(login.log_out, readers=True), methods=["POST"]),
+        Route("/logout", login.log_out, methods=["POST"]),
         # These pages must work without the database, so they skip the pause banner and list pauses as findings.
         Route("/", site.page(overview.overview, load_header=False)),
         Route("/live", site.page(overview.updates, load_header=False)),
@@ -112,6 +119,7 @@ def make_dashboard(
         Route("/audit", site.page(events.audit)),
         Route("/scheduled", site.page(ScheduledPages(site).list)),
         Route("/scheduled/cancel", site.action(ScheduledPages(site).cancel), methods=["POST"]),
+        Route("/scheduled/events/{id}", site.page(ScheduledPages(site).show)),
         Route("/scheduled/retire", site.action(ScheduledPages(site).retire), methods=["POST"]),
         Mount("/static", _Static(packages=[("zzol_relay.dashboard", "static")])),
     ]

@@ -11,12 +11,14 @@ from collections.abc import Awaitable, Callable
 from typing import Literal
 
 from itsdangerous import BadSignature, URLSafeTimedSerializer
+from sqlalchemy.exc import SQLAlchemyError
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.config.parsing.key_forms import checked_key
-from zzol_relay.base.errors import ConfigurationError
+from zzol_relay.base.errors import ConfigurationError, SchemaError
+from zzol_relay.dashboard.logouts import Logouts
 from zzol_relay.dashboard.rate_limit import LoginLimiter, network_of
 
 Role = Literal["admin", "readonly"]
@@ -27,7 +29,6 @@ REMEMBER_BROWSER_SECONDS = 30 * 86400
 
 _MIN_LENGTHS = {"password": 8, "readonly_password": 8, "token": 20}
 _MAX_NAME_LENGTH = 64
-_MAX_REVOKED = 10_000
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -116,27 +117,30 @@ class Access:
 class Sessions:
     """Identifies viewers, and starts and ends their sessions.
 
-    A session is a signed cookie, with no server-side storage. The signing key is derived from ``secret``, a random
-    value shared by all processes, so they accept each other's sessions. The key also depends on the passwords, so
-    changing a password ends all sessions. ``lifetime`` is in seconds.
+    A session is a signed cookie, and the database stores only its logout. The signing key is derived from ``secret``, a
+    random value shared by all processes, so they accept each other's sessions. The key also depends on the passwords,
+    so changing a password ends all sessions. ``lifetime`` is in seconds.
 
     Browsers share cookies between the ports of a host, so the cookie's name is derived from the signing key. That keeps
     another deployment's dashboard from overwriting it.
     """
 
-    def __init__(self, access: Access, *, lifetime: float, secret: Callable[[], Awaitable[bytes]]) -> None:
+    def __init__(
+        self, access: Access, logouts: Logouts, *, lifetime: float, secret: Callable[[], Awaitable[bytes]]
+    ) -> None:
         self.access = access
         self._lifetime = int(lifetime)
         self._secret = secret
         self._serializer: URLSafeTimedSerializer | None = None
         self._cookie_name = ""
         self._limiter = LoginLimiter()
-        self._revoked: dict[str, None] = {}
+        self._logouts = logouts
 
-    async def viewer(self, request: Request) -> Viewer | None:
+    async def viewer(self, request: Request, *, is_acting: bool = False) -> Viewer | None:
         """Return the request's viewer, or None if the request isn't authenticated.
 
-        Raises ``AuthRefusedError``, or a database error if the signing secret can't be read.
+        With ``is_acting``, a logout is looked up in the database instead of the cache. Raises ``AuthRefusedError``, or
+        a database error if the session can't be checked.
         """
         if self.access.open:
             return Viewer("anonymous", "admin")
@@ -151,7 +155,9 @@ class Sessions:
         if self.has_token(request):
             return Viewer("token", "admin")
         session = await self._session(request, self._lifetime)
-        return None if session is None else Viewer(session[0], session[1])
+        if session is None or await self._logouts.has(session[2], exact=is_acting):
+            return None
+        return Viewer(session[0], session[1])
 
     def has_token(self, request: Request) -> bool:
         """Return whether the request has the token. Ignore other ``Authorization`` values, which a proxy may set."""
@@ -164,7 +170,10 @@ class Sessions:
         Attempts from one network share a limit. A browser that has logged in within the last month uses a separate
         limit for its role, so an attacker on the same network or behind the same proxy cannot lock it out.
         """
-        earlier = await self._session(request, REMEMBER_BROWSER_SECONDS)
+        try:
+            earlier = await self._session(request, REMEMBER_BROWSER_SECONDS)
+        except (SQLAlchemyError, SchemaError):
+            earlier = None
         return self._limiter.reserve_attempt(network_of(client_of(request)) if earlier is None else earlier[1])
 
     async def begin(self, name: str, role: Role) -> str:
@@ -176,28 +185,30 @@ class Sessions:
         await self._signing()
         return self._cookie_name
 
+    def cookies_of(self, request: Request) -> list[str]:
+        """Return the names of the request's cookies that may hold this deployment's session, without any query."""
+        return [name for name in request.cookies if name.startswith(self._cookie_name or _COOKIE_PREFIX)]
+
     async def end(self, request: Request) -> None:
-        """Revoke the session in this process. Other processes accept a copy of the cookie until the session expires."""
+        """End the request's session, if any. Raises a database error if other processes won't learn of that."""
         if session := await self._session(request, self._lifetime):
-            while len(self._revoked) >= _MAX_REVOKED:
-                del self._revoked[next(iter(self._revoked))]
-            self._revoked[session[2]] = None
+            await self._logouts.add(session[2])
 
     async def _session(self, request: Request, max_age: int) -> tuple[str, Role, str] | None:
         # The name may take a database query, which a visitor without any session cookie must not cause.
-        if not any(name.startswith(_COOKIE_PREFIX) for name in request.cookies):
+        if not self.cookies_of(request):
             return None
         return await self._decode(request.cookies.get(await self.cookie_name()), max_age)
 
     async def _decode(self, cookie: str | None, max_age: int) -> tuple[str, Role, str] | None:
-        """Return (name, role, session ID) if the session is valid, not revoked and at most ``max_age`` seconds old."""
+        """Return (name, role, session ID) if the signature is valid and at most ``max_age`` seconds old."""
         if not cookie:
             return None
         try:
             name, role, number = (await self._signing()).loads(cookie, max_age=max_age)
         except (BadSignature, ValueError, TypeError):
             return None
-        return None if number in self._revoked else (name, role, number)
+        return name, role, number
 
     async def _signing(self) -> URLSafeTimedSerializer:
         if self._serializer is None:

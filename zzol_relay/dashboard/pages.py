@@ -6,10 +6,10 @@ import fnmatch
 import hashlib
 import re
 from collections.abc import Awaitable, Callable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from importlib.resources import files
 from typing import Any, ParamSpec, TypeVar
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 import anyio
 import anyio.to_thread
@@ -128,7 +128,7 @@ class Site:
         """Wrap a form handler in a CSRF-protected endpoint for admins. ``readers=True`` admits read-only viewers."""
 
         async def endpoint(request: Request) -> Response:
-            viewer = await self.sessions.viewer(request)
+            viewer = await self.sessions.viewer(request, is_acting=True)
             if viewer is None:
                 return self._require_login(request)
             if viewer.role != "admin" and not readers:
@@ -139,11 +139,20 @@ class Site:
         return endpoint
 
     def _require_login(self, request: Request) -> Response:
-        wants_page = request.method == "GET" and "text/html" in request.headers.get("accept", "")
-        if not (self.sessions.access.has_login and wants_page):
+        if not self.can_log_in(request):
             raise HTTPException(401, "Log in first.")
-        query = f"?{request.url.query}" if request.url.query else ""
-        return RedirectResponse(f"{root(request)}/login?next={quote(_path(request) + query)}", 303)
+        if request.method == "GET":
+            return RedirectResponse(f"{root(request)}/login?next={quote(page_to_return_to(request))}", 303)
+        text = "Your session has ended, so nothing was changed. Log in and try again."
+        return self.login_form(request, page_to_return_to(request), text, 401)
+
+    def can_log_in(self, request: Request) -> bool:
+        """Return whether the request comes from a browser that the login form can help."""
+        return self.sessions.access.has_login and "text/html" in request.headers.get("accept", "")
+
+    def login_form(self, request: Request, next_path: str, error: str = "", status: int = 200, **more: Any) -> Response:
+        values = {"next": next_path, "error": error, "name": "", "findings": (), "has_session": False, **more}
+        return self.render(request, "login.html", None, status=status, **values)
 
     def render(
         self, request: Request, template: str, viewer: Viewer | None, *, status: int = 200, **values: Any
@@ -169,6 +178,18 @@ def root(request: Request) -> str:
     return str(request.scope.get("root_path", "")).rstrip("/")
 
 
+def page_to_return_to(request: Request) -> str:
+    """Return the page to show after a login: the requested page, or the one that the submitted form came from."""
+    source = urlsplit(str(request.url) if request.method == "GET" else request.headers.get("referer", ""))
+    path = source.path.removeprefix(root(request))
+    query = f"?{source.query}" if source.query else ""
+    pages = [route.path_regex for route in request.app.routes if "GET" in getattr(route, "methods", ())]
+    # The form's page may itself have been the response to a form, which a link can't reopen.
+    while path and not any(page.match(path) for page in pages):
+        path, query = path.rpartition("/")[0], ""
+    return (path or "/") + query
+
+
 def _path(request: Request) -> str:
     return request.url.path.removeprefix(root(request))
 
@@ -179,13 +200,20 @@ def _text_and_sql(advice: str) -> list[str]:
     return [part.strip().replace("; GRANT ", ";\nGRANT ") for part in parts]
 
 
-def _when(moment: datetime | float | None) -> str:
-    """Render a relative time such as ``3 min ago``, with the exact time as a tooltip."""
+def _when(moment: datetime | float | None, *, exact: bool = False) -> str:
+    """Render a time as ``3 min ago``, or as ``2026-01-17 09:00 (in 12 d)`` if it is over an hour away.
+
+    ``exact`` always shows the date and time, with seconds.
+    """
     if moment is None:
         return "-"
-    at = moment if isinstance(moment, datetime) else datetime.fromtimestamp(moment, UTC)
+    at = moment.replace(tzinfo=UTC) if isinstance(moment, datetime) else datetime.fromtimestamp(moment, UTC)
+    stamp, relative = f"{at:%Y-%m-%d %H:%M:%S}", format_relative(at)
     element = Markup('<time datetime="{0}Z" title="{0}">{1}</time>')
-    return element.format(f"{at:%Y-%m-%d %H:%M:%S}", format_relative(at))
+    if not exact and abs(at - datetime.now(UTC)) < timedelta(hours=1):
+        return element.format(stamp, relative)
+    aside = Markup(' <span class="quiet num">({})</span>').format(relative)
+    return element.format(stamp, stamp if exact else stamp[:-3]) + aside
 
 
 def _assets_version() -> str:

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import cast
+from urllib.parse import urlencode
 
+from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from zzol_relay.base.deployment.pauses import PauseKind
+from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.pages import Site, root
+from zzol_relay.operations.pauses import is_same_request
+
+_NAMED_KINDS: tuple[PauseKind, ...] = ("consumer", "stream")
 
 
 class PausePages:
@@ -20,21 +27,65 @@ class PausePages:
         self._site = site
 
     async def list(self, request: Request, viewer: Viewer) -> Response:
-        names = self._site.parts.pauses.names
-        consumers, streams = await self._site.fetch(names, "consumer"), await self._site.fetch(names, "stream")
-        return self._site.render(request, "pauses.html", viewer, consumers=consumers, streams=streams)
+        resumed = request.query_params.get("resumed")
+        if resumed is None:
+            return await self._render(request, viewer)
+        # This page has no buttons, because the second half of a double click on Resume may land anywhere on it.
+        kind, name = _subject(resumed)
+        is_paused = await self._site.fetch(self._site.parts.pauses.get, kind, name) is not None
+        what = f"the {kind} {name}" if name else "everything"
+        result = f"Someone has paused {what} again." if is_paused else f"The pause of {what} is lifted."
+        return self._site.render(request, "pauses.html", viewer, result=result, error="", has_buttons=False)
 
     async def pause(self, request: Request, viewer: Viewer, form: Form) -> Response:
-        pause, actor = self._site.parts.pauses.pause, f"{viewer.name} (dashboard)"
-        await self._site.fetch(pause, *_subject(form), reason=form.get("reason"), actor=actor)
-        return RedirectResponse(f"{root(request)}/pauses", 303)
+        pauses, actor = self._site.parts.pauses, f"{viewer.name} (dashboard)"
+        subject, reason = _subject(form.get("subject")), form.get("reason")
+        try:
+            is_new = await self._site.fetch(pauses.pause, *subject, reason=reason, actor=actor)
+        except ConfigurationError as error:
+            return await self._refuse(request, viewer, 400, f"Nothing was paused: {error}.", form)
+        first = None if is_new else await self._site.fetch(pauses.get, *subject)
+        if is_new or is_same_request(first, actor, reason):
+            return RedirectResponse(f"{root(request)}/pauses", 303)
+        why = f"{first}. Resuming lifts it for everyone" if first else "That pause has just been lifted, so try again"
+        text = f"Your pause was not stored, because there already was one. {why}."
+        return await self._refuse(request, viewer, 409, text, form)
 
     async def resume(self, request: Request, viewer: Viewer, form: Form) -> Response:
-        await self._site.fetch(self._site.parts.pauses.resume, *_subject(form), actor=f"{viewer.name} (dashboard)")
-        return RedirectResponse(f"{root(request)}/pauses", 303)
+        pauses, subject = self._site.parts.pauses, _subject(form.get("subject"))
+        try:
+            since = datetime.fromisoformat(form.get("since"))
+        except ValueError:
+            raise HTTPException(400, "The form doesn't identify the pause to lift. Reload the page.") from None
+        is_lifted = await self._site.fetch(pauses.resume, *subject, actor=f"{viewer.name} (dashboard)", since=since)
+        if not is_lifted and (newer := await self._site.fetch(pauses.get, *subject)):
+            await self._site.read_header(request)
+            text = f"Nothing was resumed, because the pause that you saw has been replaced. {newer}."
+            return self._site.render(
+                request, "pauses.html", viewer, status=409, result="", error=text, has_buttons=False
+            )
+        return RedirectResponse(f"{root(request)}/pauses?{urlencode({'resumed': form.get('subject')})}", 303)
+
+    async def _refuse(self, request: Request, viewer: Viewer, status: int, error: str, form: Form) -> Response:
+        await self._site.read_header(request)
+        return await self._render(request, viewer, status, error, form)
+
+    async def _render(
+        self, request: Request, viewer: Viewer, status: int = 200, error: str = "", form: Form | None = None
+    ) -> Response:
+        names = self._site.parts.pauses.names
+        subjects = {
+            f"{kind}:{name}": f"{kind.capitalize()} {name}"
+            for kind in _NAMED_KINDS
+            for name in await self._site.fetch(names, kind)
+        }
+        return self._site.render(
+            request, "pauses.html", viewer, status=status, subjects=subjects | {"all": "Everything"}, result="",
+            error=error, has_buttons=viewer.role == "admin", form=form or Form([]),
+        )  # fmt: skip
 
 
-def _subject(form: Form) -> tuple[PauseKind, str]:
-    kind, _, name = form.get("subject").partition(":")
+def _subject(text: str) -> tuple[PauseKind, str]:
+    kind, _, name = text.partition(":")
     # The cast is safe because ``Pauses`` rejects unknown kinds.
     return cast(PauseKind, kind), name

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from builtins import list as list_of
 from collections.abc import Callable, Iterable
+from datetime import datetime
 
 from zzol_relay.base.deployment.pauses import MAX_REASON, Pause, PauseKind
 from zzol_relay.base.deployment.sql.instances import InstanceStore
@@ -38,6 +39,11 @@ class Pauses:
         """List the active pauses."""
         return self._store.all()
 
+    def get(self, kind: PauseKind, name: str = "") -> Pause | None:
+        """Return the pause of exactly this consumer or stream, or the pause of ``"all"``, if there is one."""
+        _validate(kind, name)
+        return next((pause for pause in self._store.all() if (pause.kind, pause.name) == (kind, name)), None)
+
     def names(self, kind: PauseKind) -> list_of[str]:
         """List the consumers or the streams that processes have declared."""
         others = {name for instance in self._instances.all() for name in instance.declares(f"{kind}s")}
@@ -46,7 +52,7 @@ class Pauses:
     def pause(
         self, kind: PauseKind, name: str = "", *, reason: str, actor: str | None = None, force: bool = False
     ) -> bool:
-        """Pause a consumer, a stream or everything. Return False if it was already paused.
+        """Pause a consumer, a stream or everything. Return False if it was already paused, and keep that pause.
 
         ``actor`` defaults to the user running this process.
 
@@ -66,10 +72,20 @@ class Pauses:
                 )
         return self._store.add(kind, name, reason, actor or process_user())
 
-    def resume(self, kind: PauseKind, name: str = "", *, actor: str | None = None) -> bool:
-        """Lift one pause. Returns False if there was none. Resuming ``"all"`` leaves the other pauses in place."""
+    def resume(
+        self, kind: PauseKind, name: str = "", *, actor: str | None = None, since: datetime | None = None
+    ) -> bool:
+        """Lift one pause. Returns False if there was none. Resuming ``"all"`` leaves the other pauses in place.
+
+        To lift only a pause that you have seen, and not one that has replaced it, pass its ``since``.
+        """
         _validate(kind, name)
-        return self._store.remove(kind, name, actor or process_user())
+        return self._store.remove(kind, name, actor or process_user(), since)
+
+
+def is_same_request(pause: Pause | None, actor: str, reason: str) -> bool:
+    """Return whether ``pause`` came from an identical request, as after a double click or a repeated command."""
+    return pause is not None and (pause.actor, pause.reason) == (actor[:128], reason.strip())
 
 
 def _validate(kind: str, name: str) -> None:

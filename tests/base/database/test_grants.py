@@ -75,7 +75,8 @@ def test_the_page_lists_the_privileges_that_check_tests(role):
         (privileges, table), *_ = re.findall(r"GRANT (.+) ON `game`\.`zzol_(\w+)` TO", line)
         columns = re.findall(r"(\w+)(?: \(([^)]*)\))?(?:, |$)", privileges)
         granted[table] = {privilege: tuple(filter(None, names.split(", "))) for privilege, names in columns}
-    assert granted == {**NEEDS[role].tables, "alembic_version": {"SELECT": ()}}
+    needed = {table: needs for table, needs in NEEDS[role].tables.items() if needs}
+    assert granted == {**needed, "alembic_version": {"SELECT": ()}}
     assert {rule[1:] for rule in acl(role) if rule[0] == "+"} == NEEDS[role].commands
 
 
@@ -209,7 +210,7 @@ def repair_and_restore(engine: Engine, producer: Relay, client: redis.Redis, fac
     client.xreadgroup("elsewhere", "one", {KEY: ">"}, count=1)
     wait_until(lambda: any(b"elsewhere" in (each or b"") for each in column(engine, GROUPS)))
     with producer.begin(engine) as connection:
-        producer.record(connection, "room:lost", "t")
+        producer.record_now(connection, "room:lost", "t")
         # As if it was recorded before a change of shards.
         connection.exec_driver_sql(
             "UPDATE zzol_outbox_event SET stream_key = 'zzol:{room:7}' WHERE id = LAST_INSERT_ID()"
@@ -345,6 +346,7 @@ def test_the_documented_privileges_fit_an_operator(make_user, engine, producer, 
         assert visitor.get("/websockets").status == 200
         assert visitor.post("/blocks/add", {"user": "eve", "duration": "1 day"}).status == 303
         assert visitor.get("/blocks").status == 200
+        assert visitor.post("/logout", {}).status == 303
     # Only reshard needs it, and test_reshard.py runs that as this user.
     user.check("INSERT relay_shard ")
 

@@ -207,6 +207,6 @@ def test_a_refused_event_holds_up_no_other_and_an_operator_cancels_it(relay, eng
             assert "room:&lt;b&gt;방</a>" in visitor.get(f"/scheduled?{query}").text
         assert visitor.post("/scheduled/cancel", {"id": refused}).status == 403
         visitor.log_in()
-        assert [visitor.post("/scheduled/cancel", {"id": refused}).status for _ in range(2)] == [303, 409]
+        assert [visitor.post("/scheduled/cancel", {"id": refused}).status for _ in range(2)] == [303, 303]
         assert refused not in visitor.get("/scheduled").text
         assert refused in visitor.get("/audit").text

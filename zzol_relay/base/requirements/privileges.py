@@ -99,7 +99,7 @@ NEEDS: dict[Role, Needs] = {
             **_INBOX_MAINTENANCE,
             **_MAINTENANCE,
         },
-        _PUBLISH | _BLOCKS | {"xinfo|groups", "xpending", "xgroup|create", "pexpire", "ping"},
+        _PUBLISH | _BLOCKS | {"xinfo|groups", "xpending", "xgroup|create", "xread", "pexpire", "ping"},
     ),
     "operator": Needs(
         {
@@ -120,7 +120,7 @@ NEEDS: dict[Role, Needs] = {
             "relay_block": {"SELECT": (), "INSERT": (), "UPDATE": ()},
             "relay_audit": {"SELECT": (), "INSERT": ()},
             "relay_secret": {"SELECT": (), "INSERT": ()},
-            "relay_logout": {},
+            "relay_logout": {"SELECT": (), "INSERT": (), "DELETE": ()},
             "relay_shard": {"SELECT": (), "INSERT": (), "UPDATE": ()},
             "relay_check": _READ,
             "relay_stream": {"SELECT": (), "UPDATE": ("durable_epoch",)},

@@ -10,6 +10,28 @@ function showConnection(text, state) {
   link.dataset.state = state;
 }
 
+let updatedAt = Date.now();
+
+// Returns a banner that says since when the page has had no news from the dashboard.
+function unknownState() {
+  const since = new Date(updatedAt).toISOString().slice(0, 19).replace("T", " ");
+  const element = (tag, className, textContent) => Object.assign(document.createElement(tag), { className, textContent });
+  const banner = element("div", "verdict warning", "");
+  banner.append(
+    element("span", "level", "unknown"),
+    element("p", "", `The state is unknown. This page has had no update since ${since} UTC, and shows the figures from that time.`),
+  );
+  return banner;
+}
+
+// The next update replaces the banner.
+function showLost(text) {
+  showConnection(text, "lost");
+  if (live.classList.contains("stale")) return;
+  live.classList.add("stale");
+  document.querySelector("#verdict").replaceChildren(unknownState());
+}
+
 // Replaces only the parts that have changed, so that viewers keep their focus, selection, scroll position and
 // open lists.
 function refresh(html) {
@@ -75,11 +97,16 @@ function connect() {
     return;
   }
   source = new EventSource(live.dataset.live);
-  const late = () => showConnection("no update for 15 s", "lost");
+  const expectUpdate = () => {
+    clearTimeout(silence);
+    silence = setTimeout(() => showLost("no update for 15 s"), updatedAt + 15000 - Date.now());
+  };
+  expectUpdate();
   source.onmessage = (event) => {
     mayReload = true;
-    clearTimeout(silence);
-    silence = setTimeout(late, 15000);
+    updatedAt = Date.now();
+    expectUpdate();
+    live.classList.remove("stale");
     refresh(JSON.parse(event.data));
     showConnection("live", "live");
   };
@@ -97,7 +124,8 @@ function connect() {
     }
     // EventSource gives up on any status but 200 without exposing it, so fetch the page to detect an ended session.
     source.close();
-    showConnection("connection lost, reconnecting", "lost");
+    clearTimeout(silence);
+    showLost("connection lost, reconnecting");
     retry = setTimeout(() => fetchPage().then(connect), 3000);
   };
 }
@@ -125,6 +153,11 @@ if (list) {
   addEventListener("pageshow", count);
   count();
 }
+
+// Ignore the second click of a double click on a form's button. It may land on another button of the next page.
+addEventListener("click", (event) => {
+  if (event.detail > 1 && event.target.closest("button")?.form?.method === "post") event.preventDefault();
+});
 
 // Close the overflow menu on an outside click or Escape.
 const more = document.querySelector("#more");
@@ -160,7 +193,13 @@ async function follow() {
   const html = await fetchPage();
   const page = html && new DOMParser().parseFromString(html, "text/html");
   const fresh = page && page.querySelector("#job");
-  if (fresh) refresh(page.querySelector("#dead-letters-entrance").outerHTML);
+  if (fresh) {
+    updatedAt = Date.now();
+    refresh(page.querySelector("#dead-letters-entrance").outerHTML);
+  } else if (!job.classList.contains("stale")) {
+    job.classList.add("stale");
+    job.prepend(unknownState());
+  }
   if (fresh && fresh.innerHTML !== job.innerHTML) {
     const on = job.contains(document.activeElement) && document.activeElement.getAttribute("href");
     job.replaceWith(fresh);

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import Any
 
 from sqlalchemy import Connection, delete, select
@@ -32,10 +33,11 @@ class PauseStore:
         except IntegrityError:
             return False
 
-    def remove(self, kind: str, name: str, actor: str) -> bool:
-        """Delete a pause. Return False if it doesn't exist."""
+    def remove(self, kind: str, name: str, actor: str, since: datetime | None = None) -> bool:
+        """Delete a pause. Return False if it doesn't exist, or didn't begin at ``since``."""
         t = self._t
-        return self._change("resume", delete(t).where(t.c.kind == kind, t.c.name == name), actor, {kind: name})
+        chosen = delete(t).where(t.c.kind == kind, t.c.name == name, *([t.c.since == since] if since else []))
+        return self._change("resume", chosen, actor, {kind: name})
 
     def _change(self, action: str, statement: Any, actor: str, detail: dict[str, str]) -> bool:
         def work(connection: Connection) -> bool:

@@ -1,15 +1,14 @@
-"""Add, cancel and list the scheduled events in ``outbox_scheduled``."""
+"""Add and cancel the scheduled events in ``outbox_scheduled``."""
 
 from __future__ import annotations
 
 import functools
 import uuid
-from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, DateTime, Row, Table, Update, bindparam, case, func, literal, select
+from sqlalchemy import ColumnElement, Connection, DateTime, Table, Update, bindparam, case, func, literal, select
 from sqlalchemy.exc import IntegrityError, StatementError
 
 from zzol_relay.base.database.by_key import update_by_key
@@ -17,7 +16,7 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.foreign_session import on_latest
 from zzol_relay.base.database.connections.lookups import Level
 from zzol_relay.base.database.connections.one_trip import change_in_one_trip
-from zzol_relay.base.database.dialect import seconds_since, utc_after, utc_now
+from zzol_relay.base.database.dialect import utc_after, utc_now
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.events.event import Event
 from zzol_relay.outbox.ordering import OutgoingEvent
@@ -110,22 +109,6 @@ class ScheduledStore:
         audit = self._db.tables.audit.insert().from_select(["at", *entry], if_cancelled)
         cancel = _end(self._t, row_id, event_id.bytes)
         return change_in_one_trip(self._db, "cancel", cancel, audit)[0] == 1
-
-    def waiting(self, search: str, offset: int, limit: int) -> Sequence[Row[Any]]:
-        """List waiting events by due time, without payloads. ``search`` is a channel, type, name or event ID."""
-        c = self._t.c
-        late = seconds_since(c.due_at).label("late")
-        chosen: Any = select(c.event_id, c.channel, c.event_type, c.name, c.due_at, c.created_at, c.last_error, late)
-        if search:
-            try:
-                matches = c.event_id == uuid.UUID(search).bytes
-            except ValueError:
-                # MySQL refuses to compare non-ASCII text with an ASCII column.
-                matches = (c.channel == search) | (c.event_type == (search if search.isascii() else ""))
-            # A name can look like an event ID.
-            chosen = chosen.where(matches | (c.name == search))
-        chosen = chosen.where(c.due_at.is_not(None)).order_by(c.due_at, c.id).offset(offset).limit(limit)
-        return self._db.run("scheduled", lambda connection: connection.execute(chosen).all())
 
 
 def scheduled_values(row: OutgoingEvent) -> dict[str, Any]:
