@@ -31,6 +31,7 @@ export function home(game) {
       hint.textContent = say(code.value.trim() ? "badCode" : "needCode");
       hint.hidden = false;
       code.focus();
+      hint.scrollIntoView({ block: "center" });
     },
   },
     h("div.field", null, h("label", { htmlFor: "name" }, say("name")), name),

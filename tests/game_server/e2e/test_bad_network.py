@@ -173,12 +173,14 @@ async def test_codes_and_links_lead_to_the_room_in_any_form(party):
     code = ann.code
     bob = await party.phone()
     page = bob.page
+    await page.set_viewport_size({"width": 320, "height": 568})
     await page.fill("#name", "Bob")
     await page.wait_for_selector("#connection[data-state=open]")
     for typed, hint in (("", "Enter the room’s code"), ("ZZ", "four letters or digits")):
         await page.fill("#code", typed)
         await page.click("#join")
         assert hint in await page.inner_text("#code-hint")
+        assert await page.eval_on_selector("#code-hint", "hint => hint.getBoundingClientRect().bottom <= innerHeight")
     assert list(party.server.rooms) == [code]
 
     for typed in (" ".join(code), "-".join(code.lower()), f"Join us: {bob.origin}/{code}?shard=1. See you!"):
