@@ -120,7 +120,7 @@ async def test_the_guide(first_page, servers, browser, engine, port):
 
     go_on_to_the_second_page(project, servers)
     worker = project.start("zzol-relay worker")
-    assert "3 passed in" in project.run("pytest", "-p", "no:django", with_variables=False)
+    assert "5 passed in" in project.run("pytest", "-p", "no:django", with_variables=False)
     assert project.compile_page() == ""
     wait_until(ranking_is_complete, 60)
     # The next roll is played with the compiled page.

@@ -1,15 +1,16 @@
-"""``pass_time``: scheduled events fire as if the time had passed."""
+"""``pass_time``: scheduled events, recurring events and retries happen as if the time had passed."""
 
 import asyncio
 import time
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
+from sqlalchemy.orm import Session
 
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import until
-from zzol_relay import ConfigurationError, Stream
-from zzol_relay.testing import pass_time, stream_entries
+from zzol_relay import ConfigurationError, RetryLater, Stream
+from zzol_relay.testing import pass_time, recorded_events, run_consumers, set_time, stream_entries
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 
@@ -155,3 +156,107 @@ async def test_a_locked_channel_is_named_as_the_cause(relay, engine, schedule, m
 async def test_time_passes_only_forwards(relay, seconds):
     with pytest.raises(ConfigurationError, match="seconds: "):
         await pass_time(relay, seconds)
+
+
+STARTED = pytest.mark.parametrize("started", [False, True], ids=["not started", "started"])
+
+
+@STARTED
+def test_timers_recurring_events_and_retries_share_one_clock_across_calls(relay, schedule, started):
+    handled = []
+    relay.recurring("room:day", "reset", cron="0 0 * * *", timezone="Asia/Seoul")
+
+    @relay.consumer("all", stream="room")
+    def handle(session, event):
+        handled.append(event.type)
+        if event.type == "reset":
+            assert event.occurred_at == datetime(2030, 1, 1, 15, tzinfo=UTC)
+        if handled == ["flaky"]:
+            raise RetryLater(after="30m")
+
+    if started:
+        relay.start()
+    schedule(165 * 60, "flaky")
+    schedule(5 * 3600, "late", "room:B")
+    seen = []
+    for duration in ("179m", "1m", "14m", "10h"):
+        asyncio.run(pass_time(relay, duration, timeout=TIMEOUT))
+        seen.append(len(handled))
+    assert (handled, seen) == (["flaky", "reset", "flaky", "late"], [1, 2, 2, 4])
+
+
+async def test_a_test_can_set_the_clock(relay):
+    relay.recurring("room:year", "reset", cron="@yearly")
+    set_time(relay, datetime(1999, 12, 31, 23, 59, tzinfo=UTC))
+    await pass_time(relay, 59, timeout=TIMEOUT)
+    assert stream_entries(relay, "room") == []
+    await pass_time(relay, 1, timeout=TIMEOUT)
+    assert len(stream_entries(relay, "room")) == 1
+
+
+@STARTED
+@pytest.mark.parametrize("delay", [0.01, 3600])
+def test_backoff_passes_through_to_giving_up_but_never_early(relay, schedule, started, delay):
+    calls = []
+    options = {"retry_delay": delay, "retry_delay_max": delay, "max_attempts": 4, "compensates": True}
+
+    @relay.consumer("pay", stream="room", on_give_up=lambda *_: calls.append("refund"), **options)
+    def pay(session, event):
+        calls.append(event.key)
+        assert event.key == "B"
+
+    if started:
+        relay.start()
+    schedule(100, "won")
+    schedule(100, "behind")
+    schedule(100 + delay / 10, "won", "room:B")
+    asyncio.run(pass_time(relay, 100 + delay / 5, allow_failures=True, timeout=TIMEOUT))
+    if delay > 1:
+        assert calls == ["A", "B"]
+    asyncio.run(pass_time(relay, "1d", allow_failures=True, timeout=TIMEOUT))
+    calls.remove("B")
+    assert calls == ["A", "A", "A", "A", "refund"] * 2
+
+
+@STARTED
+def test_only_run_consumers_ends_a_backoff_early(relay, schedule, started):
+    calls = []
+
+    @relay.consumer("pay", stream="room", retry_delay="1h")
+    def pay(session, event):
+        calls.append(event)
+        assert len(calls) > 1
+
+    if started:
+        relay.start()
+    schedule(100, "won")
+    with pytest.raises(AssertionError, match="has failed"):
+        asyncio.run(pass_time(relay, 100, timeout=TIMEOUT))
+    asyncio.run(pass_time(relay, "5m", timeout=TIMEOUT))
+    assert len(calls) == 1
+    asyncio.run(run_consumers(relay, timeout=TIMEOUT))
+    assert len(calls) == 2
+
+
+@pytest.mark.parametrize("is_in_outer_transaction", [False, True])
+def test_recorded_events_shows_the_timers_that_are_left(relay, engine, is_in_outer_transaction):
+    noon = datetime(2040, 1, 1, 12, tzinfo=UTC)
+    with recorded_events(relay) as events, engine.connect() as connection:
+        if is_in_outer_transaction:
+            connection.begin()
+        with Session(connection, join_transaction_mode="create_savepoint") as session:
+            relay.record(session, "room:A", "replaced", at="30s", name="turn")
+            canceled = relay.record(session, "room:A", "canceled", at="30s")
+            relay.record(session, "room:A", "ends", {"round": 1}, at=noon)
+            assert events.scheduled == []
+            session.commit()
+            assert len(events.scheduled) == 3
+            relay.record(session, "room:A", "time_up", at="45s", name="turn")
+            relay.cancel(session, canceled.event_id)
+            with session.begin_nested() as savepoint:
+                relay.record(session, "room:A", "undone", at="1s", name="turn")
+                savepoint.rollback()
+            session.commit()
+    assert (events, events.scheduled.types) == ([], ["ends", "time_up"])
+    assert events.scheduled.one(name="turn").at == timedelta(seconds=45)
+    assert events.scheduled.one(at=noon, data={"round": 1}).name is None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Callable
 
 from zzol_relay.base.background.supervisor import Supervisor
 from zzol_relay.base.config.settings import Settings
@@ -24,6 +25,8 @@ class ConsumerContext:
     observe: Observer
     lanes: Lanes
     """The consumer's per-channel queues."""
+    holds_backoffs: Callable[[], bool] = lambda: False
+    """Whether a test's clock, instead of real time, decides when a backoff ends."""
     resumes_backoffs: bool = True
     """Whether an entry that is taken over waits for the rest of its backoff.
 

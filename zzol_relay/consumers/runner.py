@@ -11,7 +11,7 @@ import contextlib
 import functools
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Protocol
 
 from zzol_relay.base.background.loops import LoopHealth
@@ -25,7 +25,7 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.keys import AUTO_NAMED_SUFFIX
 from zzol_relay.base.telemetry import ConsumerDeadLettered, ConsumerFailed, ConsumerHandled, LoopFailed
 from zzol_relay.consumers.context import ConsumerContext
-from zzol_relay.consumers.failures.backoffs import Backoffs
+from zzol_relay.consumers.failures.backoffs import HELD_SECONDS, Backoffs
 from zzol_relay.consumers.failures.replay_queue import ReplayQueue
 from zzol_relay.consumers.monitoring.stalls import HeldLanes, Progress
 from zzol_relay.consumers.redis.group import Group, GroupGone, Received
@@ -141,7 +141,7 @@ class ConsumerRunner:
         return self._backoffs.reason() or self._execution.replays.reason()
 
     async def end_waits(self) -> None:
-        """Immediately retry events that were postponed with ``RetryLater``. For tests; works from any event loop.
+        """Immediately retry the events that are in backoff or were postponed. For tests; works from any event loop.
 
         A handler that is already running may still raise ``RetryLater`` based on outdated state, so its event is
         retried immediately too.
@@ -149,11 +149,24 @@ class ConsumerRunner:
 
         async def end() -> None:
             self._waits_ended += 1
-            self._backoffs.end_postponements()
+            self._backoffs.end_all()
             self._execution.replays.end_waits()
 
         if self._loop is not None:
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(end(), self._loop))
+
+    async def reschedule_backoffs(self, delays: Mapping[str, float | None]) -> None:
+        """See ``Backoffs.reschedule``. For tests; works from any event loop."""
+
+        async def reschedule() -> None:
+            self._backoffs.reschedule(delays)
+
+        if self._loop is not None:
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(reschedule(), self._loop))
+
+    def only_waits(self, stream_key: str, pending: int) -> bool:
+        """See ``Lanes.only_waits``. Thread-safe."""
+        return self._lanes.only_waits(stream_key, pending)
 
     def flush_deferred(self) -> None:
         if self._loop is not None and not self._loop.is_closed():
@@ -382,6 +395,8 @@ class ConsumerRunner:
             self._acks[received.key].add(received, is_applied=is_applied)
             self._backoffs.finished(received)
         result.retry_in = max(result.retry_in, self._held.record(result))
+        if result.failure_kind in (FailureKind.FAILED, FailureKind.ASKED_TO_WAIT) and self._backoffs.are_held():
+            result.retry_in = HELD_SECONDS
         self._report_failure(result)
         if len(result.handled) > 1:
             # These entries already share one command, so don't delay them. They may be the end of a backlog.

@@ -17,7 +17,6 @@ from zzol_relay.django.events import publish_listeners
 from zzol_relay.django.private import is_from_test_case
 from zzol_relay.django.relays import get_relay, relay_listeners
 from zzol_relay.django.transactions import commit_in_test
-from zzol_relay.outbox.recorder import RecordingListener
 from zzol_relay.testing.recorded import RecordedEvents, listening
 
 __all__ = ["ProjectEvents", "recorded_events"]
@@ -46,7 +45,7 @@ def recorded_events(using: str | None = None) -> Iterator[ProjectEvents]:
 
     def listen(alias: str, relay: Relay) -> None:
         if alias in aliases:
-            listener = RecordingListener(partial(events._add_from, alias), events._commit)
+            listener = events._listener(relay, partial(events._add_from, alias), to_json_values)
             listeners.enter_context(listening(relay, listener))
 
     with ExitStack() as listeners, ExitStack() as stack:
@@ -86,6 +85,10 @@ class ProjectEvents(RecordedEvents):
         """Detect finished blocks on demand. In a ``TestCase``, no hook runs when a block without a savepoint ends."""
         for wrapper in tuple(self._connections):
             commit_in_test(wrapper)
+
+    def _all_timers(self) -> RecordedEvents:
+        self._detect_commits()
+        return super()._all_timers()
 
     def _filtered(self, wanted: Callable[[Event], object]) -> RecordedEvents:
         self._detect_commits()

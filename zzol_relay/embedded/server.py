@@ -252,3 +252,8 @@ class Server(ABC):
         if self._resources.child is None:
             raise EmbeddedServiceError(f"this {self.name} is not started")
         return self._resources.child
+
+
+def started_ports(kind: type[Server]) -> set[int]:
+    """Return the ports of the servers of this kind that this process is running."""
+    return {server.port for server in list(_started.values()) if isinstance(server, kind)}

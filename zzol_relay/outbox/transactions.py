@@ -75,6 +75,8 @@ class OpenTransaction:
     """The events that get their outbox rows right before the commit."""
     events: list[OutgoingEvent] = dataclasses.field(default_factory=list)
     """The events written to the outbox. This may include rolled-back events until ``drop_rolled_back`` runs."""
+    on_timers_committed: Callable[[Connection | None], None] | None = None
+    """Set only in tests. See ``RecordingListener``."""
     after_commit: Callable[[], None] | None = None
     """Called after a Session or ``relay.begin`` block has committed the transaction. It must not raise exceptions."""
     users: int = 0
@@ -193,6 +195,9 @@ class OpenTransaction:
         """Pass on the committed events. ``outer`` is true if an outer transaction is still open."""
         if not outer and self._first_due < time.time() + _HINT_WITHIN_SECONDS:
             self.hint()
+        if self.on_timers_committed is not None:
+            with self.statements() if outer else nullcontext():
+                self.on_timers_committed(self.connection if outer else None)
         if events:
             self.on_commit(events, outer)
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from contextlib import AsyncExitStack, suppress
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
@@ -34,7 +35,8 @@ async def run_consumers(relay: Relay, *, timeout: Duration = 10.0) -> None:
     ``def`` or ``async def``. You don't need to start the relay, and you can call this function repeatedly. In a
     synchronous test, use ``asyncio.run(run_consumers(relay))``.
 
-    Raises ``AssertionError`` as soon as a handler fails or raises ``RetryLater``; the next call retries that event.
+    Raises ``AssertionError`` as soon as a handler fails or raises ``RetryLater``; the next call retries that event,
+    whatever its backoff is.
     Also raises ``AssertionError``, with the reason, if work remains after ``timeout`` seconds. Raises
     ``ConfigurationError`` if the relay has no consumers.
     """
@@ -47,26 +49,40 @@ async def _run_consumers(relay: Relay, timeout: float) -> None:
     if not process.consumers.declared:
         raise ConfigurationError("this relay has no consumers; declare them, or import the module that does")
     process.reopen()
+    async with tracking_progress(relay) as progress:
+        # End any backoff in a started relay's consumers. If their event loop is blocked, progress.wait() reports it.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                for runner in process.consumers.runners:
+                    await runner.end_waits()
+        async with process.consumers.running():
+            await progress.wait(timeout)
+
+
+@asynccontextmanager
+async def tracking_progress(
+    relay: Relay, *, waits_for_backoff: bool = True, allow_failures: bool = False
+) -> AsyncIterator[Progress]:
+    """Watch the relay's consumers within the block. Without ``waits_for_backoff``, a waiting event isn't work."""
+    process = process_of(relay)
     # Load the pauses and shard counts now, because consumers don't start without them.
     await asyncio.to_thread(process.deployment.refresh)
-    progress = _Progress(relay)
+    progress = Progress(relay, waits_for_backoff=waits_for_backoff, allow_failures=allow_failures)
     await asyncio.to_thread(progress.track_replays)
     async with AsyncExitStack() as stack:
         for group in progress.groups:
             stack.push_async_callback(group.close)
         process.observers.add(progress.observe)
         stack.callback(process.observers.remove, progress.observe)
-        # End any backoff in a started relay's consumers. If their event loop is blocked, progress.wait() reports it.
-        with suppress(TimeoutError):
-            await asyncio.wait_for(process.consumers.end_waits(), timeout)
-        await stack.enter_async_context(process.consumers.running())
-        await progress.wait(timeout)
+        yield progress
 
 
-class _Progress:
+class Progress:
     """Finds out whether the consumers of a relay are done."""
 
-    def __init__(self, relay: Relay) -> None:
+    def __init__(self, relay: Relay, *, waits_for_backoff: bool, allow_failures: bool) -> None:
+        self._waits_for_backoff = waits_for_backoff
+        self._allows_failures = allow_failures
         self._relay = relay
         settings = relay.settings
         self._dead_letters = DeadLetterQueue(process_of(relay).database)
@@ -94,15 +110,17 @@ class _Progress:
         A handler may record an event during a poll, so two consecutive polls must find the same offsets and no work.
         """
         deadline = time.monotonic() + timeout
+        self._positions = None
         while True:
             process_of(self._relay).consumers.flush_deferred()
             work = await self._work_left()
-            before = self._positions
+            before: list[str] | None = self._positions
             self._positions = None if work else [await group.last_read() for group in self.groups]
-            if self._failure:
+            if self._failure and not self._allows_failures:
                 raise AssertionError(self._failure)
             for name, reason in process_of(self._relay).consumers.waiting().items():
-                raise AssertionError(f"consumer {name!r} waits: {reason}")
+                if self._waits_for_backoff:
+                    raise AssertionError(f"consumer {name!r} waits: {reason}")
             if not work and self._positions == before:
                 return
             if time.monotonic() >= deadline:
@@ -119,9 +137,15 @@ class _Progress:
             return work
         for group in self.groups:
             state = await group.state()
+            if not (state.lag or self._waits_for_backoff) and self._only_waits(group, state.pending):
+                continue
             if state.pending or state.lag or state.behind:
                 return f"consumer {group.name!r} has not handled all events of {group.key}"
         return ""
+
+    def _only_waits(self, group: Group, pending: int) -> bool:
+        runners = process_of(self._relay).consumers.runners
+        return any(pending and each.name == group.name and each.only_waits(group.key, pending) for each in runners)
 
     def _work_in_database(self) -> str:
         # Wait for replays before publishing, because their handlers may record events.

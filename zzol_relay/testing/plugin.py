@@ -11,7 +11,7 @@ import functools
 import inspect
 import uuid
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AsyncExitStack, contextmanager, suppress
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
@@ -26,6 +26,7 @@ from zzol_relay.base.errors import ConfigurationError, EmbeddedServiceError
 from zzol_relay.embedded import DatabaseServer, RedisServer, Server
 from zzol_relay.migrations import migrate
 from zzol_relay.testing.clock import running_clock
+from zzol_relay.testing.own_relay import reset_relay
 from zzol_relay.testing.sql import Cleaner
 
 if TYPE_CHECKING:
@@ -38,6 +39,7 @@ __all__ = [
     "zzol_players",
     "zzol_redis",
     "zzol_relay",
+    "zzol_reset",
     "zzol_settings",
     "zzol_streams",
 ]
@@ -131,6 +133,19 @@ def zzol_relay(
     relay.stop()
 
 
+@pytest.fixture
+def zzol_reset(request: pytest.FixtureRequest) -> Callable[[Relay], None]:
+    """A function that prepares your application's own relay for a test. Call it in an autouse fixture.
+
+    ``zzol_reset(relay)`` creates the relay's tables, **deletes their rows and the relay's Redis keys,** and resets the
+    clock of ``pass_time``. Recurring events then occur only in ``pass_time``. Your own tables stay as they are.
+
+    It refuses a running relay, and one whose servers were neither started by this process nor named by the fixtures
+    ``zzol_database`` and ``zzol_redis``. ``zzol_players`` restarts the application for each test that uses it.
+    """
+    return lambda relay: reset_relay(relay, lambda fixture: request.getfixturevalue(fixture).url)
+
+
 def _async_twin(engine: Engine) -> AsyncEngine:
     """An ``AsyncEngine`` for the same database. It has no pool, so that it works on any event loop."""
     backend = engine.url.get_backend_name()
@@ -167,27 +182,52 @@ def _on_the_sessions_loop(scope: Literal["session", "function"]) -> Callable[[An
     return lambda function: pytest.fixture(explain, scope=scope, name=function.__name__)
 
 
+class _Served:
+    """The application, which keeps running from one test to the next unless it is stopped."""
+
+    def __init__(self, app: Any) -> None:
+        self._app = app
+        self._stack = AsyncExitStack()
+        self._port = 0
+
+    async def port(self) -> int:
+        try:
+            from zzol_relay.testing.players import serving
+        except ModuleNotFoundError as error:
+            needs = f"zzol_players needs {error.name}: install the extra zzol-relay[loadtest]"
+            raise pytest.UsageError(needs) from None
+        self._port = self._port or await self._stack.enter_async_context(serving(self._app))
+        return self._port
+
+    async def stop(self) -> None:
+        self._port = 0
+        await self._stack.aclose()
+
+
 @_on_the_sessions_loop("session")
-async def _zzol_port(zzol_app: Any) -> AsyncIterator[int]:
-    """Serve the application, once for all tests."""
-    try:
-        from zzol_relay.testing.players import serving
-    except ModuleNotFoundError as error:
-        raise pytest.UsageError(f"zzol_players needs {error.name}: install the extra zzol-relay[loadtest]") from None
-    async with serving(zzol_app) as port:
-        yield port
+async def _zzol_served(zzol_app: Any) -> AsyncIterator[_Served]:
+    served = _Served(zzol_app)
+    yield served
+    await served.stop()
 
 
 @_on_the_sessions_loop("function")
-async def zzol_players(_zzol_port: int) -> AsyncIterator[Callable[..., list[Player]]]:
+async def zzol_players(
+    _zzol_served: _Served, request: pytest.FixtureRequest
+) -> AsyncIterator[Callable[..., list[Player]]]:
     """A factory for load test players that use the ``zzol_app`` application: ``ann, bob = zzol_players(2)``.
 
     It also accepts your hub's path (``path="/ws"``) and the players' timeout in seconds (``patience=10.0``). Mark the
     test with ``pytest.mark.asyncio(loop_scope="session")``. Requires pytest-asyncio and the loadtest extra.
     """
+    port = await _zzol_served.port()
     from zzol_relay.testing.players import Players
 
-    players = Players(_zzol_port)
+    players = Players(port)
     with running_clock():
         yield players
-        await players._close()
+        try:
+            await players._close()
+        finally:
+            if "zzol_reset" in request.fixturenames:
+                await _zzol_served.stop()

@@ -7,18 +7,34 @@ import dataclasses
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
+
+from sqlalchemy import Connection
 
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.background.callables import refuse_async
 from zzol_relay.base.events.event import Event
 from zzol_relay.outbox.recorder import RecordingListener
+from zzol_relay.testing.sql import read_uncanceled
 from zzol_relay.testing.stored_data import JsonConverter, StoredData
 
-_FIELDS = tuple(field.name for field in dataclasses.fields(Event))
 _MAX_SHOWN = 20
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class ScheduledEvent(Event):
+    """An event in ``RecordedEvents.scheduled``.
+
+    Attributes:
+        at: Its due time, or its delay as a ``timedelta``, whichever was passed to ``record()``.
+        name: The timer's name, if it has one.
+    """
+
+    at: datetime | timedelta
+    name: str | None
 
 
 class RecordedEvents(list[Event]):
@@ -29,6 +45,8 @@ class RecordedEvents(list[Event]):
     filter is a mapping, keys that it doesn't mention are ignored.
     """
 
+    _kind: type[Event] = Event
+
     def __init__(self, events: Iterable[Event] = (), committed: Iterable[uuid.UUID | None] = ()) -> None:
         super().__init__(events)
         self._committed = set(committed)
@@ -36,6 +54,15 @@ class RecordedEvents(list[Event]):
         self._awaiting_commit: dict[uuid.UUID | None, tuple[Relay | None, Event]] = {}
         self._rolled_back: dict[int, Event] = {}
         """The uncommitted events whose event ID was recorded again, by ``id()``."""
+        self._timers: RecordedEvents | None = None
+
+    @property
+    def scheduled(self) -> RecordedEvents:
+        """The timers that were scheduled with ``at`` and committed, without those that were canceled or replaced.
+
+        Each is a ``ScheduledEvent``, so you can also filter by ``at`` and ``name``.
+        """
+        return self._all_timers().committed
 
     @property
     def committed(self) -> RecordedEvents:
@@ -55,9 +82,10 @@ class RecordedEvents(list[Event]):
     def matching(self, where: Callable[[Event], object] | None = None, /, **fields: Any) -> RecordedEvents:
         """Return the matching events. Raises ``TypeError`` for an unknown field."""
         refuse_async(where=where)
+        known = [field.name for field in dataclasses.fields(self._kind)]
         for name in fields:
-            if name not in _FIELDS:
-                raise TypeError(f"{name!r} is not a field of Event; there are {', '.join(_FIELDS)}")
+            if name not in known:
+                raise TypeError(f"{name!r} is not a field of {self._kind.__name__}; there are {', '.join(known)}")
         return self._filtered(lambda event: (where is None or where(event)) and self._matches(event, fields))
 
     def one(self, where: Callable[[Event], object] | None = None, /, **fields: Any) -> Event:
@@ -95,6 +123,33 @@ class RecordedEvents(list[Event]):
             self._awaiting_commit[event.event_id] = (relay, event)
         self += copies
 
+    def _all_timers(self) -> RecordedEvents:
+        if self._timers is None:
+            self._timers = RecordedEvents()
+            self._timers._kind = ScheduledEvent
+        return self._timers
+
+    def _listener(
+        self, relay: Relay, recorded: Callable[[Sequence[Event]], None], converter: JsonConverter | None = None
+    ) -> RecordingListener:
+        timers = self._all_timers()
+        own_ids: set[uuid.UUID | None] = set()
+
+        def scheduled(event: Event, at: datetime | timedelta, name: str | None) -> None:
+            fields = {field.name: getattr(event, field.name) for field in dataclasses.fields(Event)}
+            timers._add([ScheduledEvent(**fields, at=at, name=name)], relay, converter)
+            own_ids.add(event.event_id)
+            # Let a subclass see which connection is in use.
+            recorded(())
+
+        def timers_committed(connection: Connection | None) -> None:
+            # Ask the database, which also knows of savepoints that were rolled back.
+            ids = [each.bytes for each in tuple(own_ids) if each is not None]
+            left = read_uncanceled(process_of(relay).database, ids, connection)
+            timers._committed = timers._committed - own_ids | {uuid.UUID(bytes=each) for each in left}
+
+        return RecordingListener(recorded, self._commit, scheduled, timers_committed)
+
     def _is_committed(self, event: Event) -> bool:
         return event.event_id in self._committed and id(event) not in self._rolled_back
 
@@ -123,6 +178,8 @@ class RecordedEvents(list[Event]):
 
     def _filtered(self, wanted: Callable[[Event], object]) -> RecordedEvents:
         found = RecordedEvents([event for event in self if wanted(event)], self._committed)
+        found._kind = self._kind
+        found._timers = self._timers
         found._stored = self._stored
         found._rolled_back = self._rolled_back
         return found
@@ -149,10 +206,10 @@ def recorded_events(relay: Relay) -> Iterator[RecordedEvents]:
             create_room(session, host="ann")
         assert events.committed.one(type="created").data == {"host": "ann"}
 
-    You need neither Redis nor a started relay. Scheduling an event with ``at`` does not count as recording it.
+    You need neither Redis nor a started relay. Events that are scheduled with ``at`` are in ``events.scheduled``.
     """
     events = RecordedEvents()
-    with listening(relay, RecordingListener(partial(events._add, relay=relay), events._commit)):
+    with listening(relay, events._listener(relay, partial(events._add, relay=relay))):
         yield events
 
 

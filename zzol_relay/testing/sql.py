@@ -5,6 +5,7 @@ A *timer* is a scheduled event that hasn't fired yet.
 
 from __future__ import annotations
 
+import uuid
 import weakref
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -16,11 +17,15 @@ from sqlalchemy import Connection, Engine, event, inspect, select, table, text, 
 from sqlalchemy.exc import DBAPIError, OperationalError
 from sqlalchemy.pool import PoolProxiedConnection
 
+from zzol_relay.base.database.connections.binary_values import bytes_safe
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import error_code, is_lock_timeout
 from zzol_relay.base.database.dialect import from_now, utc_now
+from zzol_relay.base.database.failed_attempts import is_retrying
 from zzol_relay.base.effective_settings.sql import SETTINGS_ROWS
+from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.scheduled.job import ScheduledEvents
+from zzol_relay.outbox.scheduled.sql.store import scheduled_values
 
 _TRANSACTIONS_WITH_LOCKS = text(
     "SELECT id FROM information_schema.processlist JOIN information_schema.innodb_trx ON trx_mysql_thread_id = id"
@@ -34,7 +39,7 @@ _LOCK_TIMEOUT_SECONDS = 50
 
 
 class Timer(NamedTuple):
-    """A pending scheduled event. ``left`` is the time until it is due, and ``delay`` is its total delay."""
+    """A pending scheduled event or retry. ``left`` is the time until it is due, and ``delay`` is its total delay."""
 
     left: timedelta
     delay: timedelta
@@ -81,6 +86,63 @@ def move_timers(database: Database, left: Mapping[bytes, timedelta]) -> None:
         for id_, time_left in left.items():
             due = now + time_left
             connection.execute(waiting.where(scheduled.c.event_id == id_).values(due_at=due, occurred_at=due))
+
+    database.run("testing", work)
+
+
+def add_due_timer(database: Database, row: OutgoingEvent) -> None:
+    add = database.tables.scheduled.insert().values(due_at=utc_now(), created_at=utc_now(), **scheduled_values(row))
+    database.run("testing", lambda connection: connection.execute(add))
+
+
+def read_uncanceled(database: Database, ids: Collection[bytes], connection: Connection | None) -> set[bytes]:
+    """Return those of the timers that are waiting or have fired. ``connection`` also sees its uncommitted ones."""
+    timer = database.tables.scheduled.c
+    outbox = database.tables.outbox.c
+    waiting = select(timer.event_id).where(timer.event_id.in_(ids), timer.due_at.is_not(None))
+    query = waiting.union(select(outbox.event_id).where(outbox.event_id.in_(ids)))
+    rows = database.read("testing", query) if connection is None else bytes_safe(connection).execute(query)
+    return {bytes(id_) for (id_,) in rows}
+
+
+class Retry(NamedTuple):
+    """The backoff of a consumer's event after this many tries."""
+
+    consumer: str
+    event_id: uuid.UUID
+    tries: int
+
+
+def read_retries(database: Database, consumers: Collection[str]) -> dict[Retry, Timer]:
+    c = database.tables.failure.c
+    waiting = select(c.consumer, c.event_id, c.attempts, c.next_at, c.last_at, utc_now())
+    rows = database.read("testing", waiting.where(c.consumer.in_(list(consumers)), is_retrying(database.tables)))
+    return {
+        Retry(consumer, uuid.UUID(bytes=bytes(id_)), tries): Timer(left=due - now, delay=due - failed)
+        for consumer, id_, tries, due, failed, now in rows
+    }
+
+
+def move_retries(database: Database, left: Mapping[Retry, timedelta]) -> None:
+    """Make each retry due after its remaining time in ``left``."""
+    failure = database.tables.failure
+
+    def work(connection: Connection) -> None:
+        for retry, time_left in left.items():
+            of_retry = update(failure).filter_by(consumer=retry.consumer, event_id=retry.event_id.bytes)
+            connection.execute(of_retry.values(next_at=from_now(time_left.total_seconds())))
+
+    database.run("testing", work)
+
+
+def empty_relay_tables(database: Database) -> None:
+    """Delete the relay's rows, except for the streams that the stored procedures need."""
+    tables = database.tables
+
+    def work(connection: Connection) -> None:
+        for each in tables.metadata.sorted_tables:
+            if each not in (tables.stream, tables.layout):
+                connection.execute(each.delete())
 
     database.run("testing", work)
 

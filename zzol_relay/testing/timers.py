@@ -1,93 +1,189 @@
-"""Simulate the passage of time for scheduled events.
+"""Simulate the passage of time for scheduled events, recurring events and backoff.
 
-The database's clock can't be set, so this module shifts the events' due times instead. Its virtual clock stands still
-while consumers run, so a self-renewing 10-second timer fires exactly three times in 30 seconds on any machine.
+Neither the database's clock nor the host's can be set, so each relay has a test clock, and this module shifts the
+stored due times by what has passed on it. That clock stands still while consumers run, so a self-renewing 10-second
+timer fires exactly three times in 30 seconds on any machine.
 """
 
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import time
-from collections.abc import Collection
-from contextlib import nullcontext
-from datetime import timedelta
+import uuid
+import weakref
+from collections.abc import Collection, Hashable, Mapping
+from contextlib import AsyncExitStack
+from datetime import UTC, datetime, timedelta
+from typing import TypeVar
 from unittest import mock
 
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
-from zzol_relay.base.config.parsing.times import Duration, to_seconds, to_timeout
+from zzol_relay.base.config.parsing.times import Duration, Moment, to_seconds, to_timeout, to_timestamp
+from zzol_relay.testing import sql
 from zzol_relay.testing.clock import running_clock
-from zzol_relay.testing.consuming import run_consumers
+from zzol_relay.testing.consuming import Progress, tracking_progress
 from zzol_relay.testing.publishing import run_relay_once
-from zzol_relay.testing.sql import holding_timers, make_timers_due, move_timers, read_timers
 
+K = TypeVar("K", bound=Hashable)
+
+START = datetime(2030, 1, 1, 12, tzinfo=UTC)
 _POLL_INTERVAL_SECONDS = 0.01
 
+_clocks: weakref.WeakKeyDictionary[Relay, datetime] = weakref.WeakKeyDictionary()
 
-async def pass_time(relay: Relay, seconds: Duration, *, timeout: Duration = 10.0) -> None:
-    """Advance time by ``seconds`` for scheduled events, without actually waiting.
 
-    Events that become due are published in due-time order. After each one, the relay's consumers run as in
-    ``run_consumers``, so an event that a handler schedules also fires if it is due within ``seconds``. Neither
-    ``datetime.now()`` nor the database's clock is affected, and recurring events don't occur.
+def set_time(relay: Relay, moment: Moment) -> None:
+    """Set the clock that ``pass_time`` advances. It otherwise starts on Tuesday, 1 January 2030, at 12:00 UTC.
 
-    Raises ``AssertionError`` if a handler fails, or if a single step takes longer than ``timeout`` seconds.
+    Recurring events occur at their times after ``moment``. Nothing fires during this call, and scheduled events and
+    retries keep the time that they have left.
+    """
+    _clocks[relay] = datetime.fromtimestamp(to_timestamp("moment", moment), UTC)
+
+
+async def pass_time(relay: Relay, seconds: Duration, *, allow_failures: bool = False, timeout: Duration = 10.0) -> None:
+    """Advance time by ``seconds`` for scheduled events, recurring events and retries, without actually waiting.
+
+    They happen in the order of their times. After each one, the relay's consumers handle what there is, so an event
+    that a handler schedules also fires if it is due within ``seconds``. The next call continues where this one ended.
+    Neither ``datetime.now()`` nor the database's clock is affected.
+
+    Args:
+        relay: The relay, whether or not it has been started.
+        seconds: How much time passes.
+        allow_failures: Let handlers fail, so that their events are retried after their backoff, and are finally given
+            up on.
+        timeout: How many seconds a single step may take.
+
+    Raises:
+        AssertionError: A handler has failed, or a step has timed out.
     """
     seconds = to_seconds("seconds", seconds)
     timeout = to_timeout("timeout", timeout)
     process = process_of(relay)
     process.reopen()
-    consumers = process.consumers
-    without_recurring_events = mock.patch.object(process.declared_schedules, "are_enabled", False)
-    with running_clock(), holding_timers(process.scheduled, process.database), without_recurring_events:
-        timers = await asyncio.to_thread(read_timers, process.database)
-        due = {id_: timer.left for id_, timer in timers.items()}
-        # Handle outstanding events first, because their handlers may schedule timers.
-        await _deliver_and_handle(relay, timeout)
-        async with consumers.running() if consumers.declared else nullcontext():
-            await _step_through(relay, due, timedelta(seconds=seconds), timeout)
+    async with AsyncExitStack() as stack:
+        stack.enter_context(running_clock())
+        stack.enter_context(sql.holding_timers(process.scheduled, process.database))
+        stack.enter_context(mock.patch.object(process.declared_schedules, "are_enabled", False))
+        stack.enter_context(mock.patch.object(process.consumers, "holds_backoffs", True))
+        timeline = _Timeline(relay, timeout)
+        await timeline.begin()
+        if process.consumers.declared:
+            tracking = tracking_progress(relay, waits_for_backoff=False, allow_failures=allow_failures)
+            timeline.progress = await stack.enter_async_context(tracking)
+            await stack.enter_async_context(process.consumers.running())
+        stack.push_async_callback(timeline.end)
+        await timeline.advance(timedelta(seconds=seconds))
 
 
-async def _step_through(relay: Relay, due: dict[bytes, timedelta], end: timedelta, timeout: float) -> None:
-    """Fire the timers in order. ``now``, ``end`` and the ``due`` times are relative to the start of ``pass_time``."""
-    database = process_of(relay).database
-    now = timedelta(0)
-    while True:
-        timers = await asyncio.to_thread(read_timers, database)
-        due = {id_: due.get(id_, now + timer.delay) for id_, timer in timers.items()}
-        earliest = min(due.values(), default=timedelta.max)
-        if earliest > end:
-            break
-        # An overdue timer must not move the virtual clock backward.
-        now = max(now, earliest)
-        firing = [id_ for id_, at in due.items() if at == earliest]
-        await asyncio.to_thread(make_timers_due, database, firing)
-        await _fire(relay, firing, timeout)
-    await asyncio.to_thread(move_timers, database, {id_: at - end for id_, at in due.items()})
+class _Timeline:
+    """One call of ``pass_time``. All its times are on the test clock."""
 
+    def __init__(self, relay: Relay, timeout: float) -> None:
+        self._relay = relay
+        self._process = process_of(relay)
+        self._database = self._process.database
+        self._timeout = timeout
+        self.progress: Progress | None = None
+        self._now = _clocks.get(relay, START)
+        self._timers: dict[bytes, datetime] = {}
+        self._retries: dict[sql.Retry, datetime] = {}
+        self._ended_retries: set[sql.Retry] = set()
+        """A retry whose entry is gone from Redis keeps its row, and must not come up again."""
+        schedules = self._process.declared_schedules.schedules
+        self._occurrences = [each.cron.next_after(self._now) for each in schedules]
 
-async def _fire(relay: Relay, firing: Collection[bytes], timeout: float) -> None:
-    """Run the scheduler until these timers have fired, then deliver their events.
+    async def begin(self) -> None:
+        """Take over the time that timers and retries have left, and keep real time from ending the retries."""
+        timers, retries = await self._read()
+        self._timers = {id_: self._now + timer.left for id_, timer in timers.items()}
+        self._retries = {retry: self._now + timer.left for retry, timer in retries.items()}
+        await self._reschedule(dict.fromkeys(retries))
 
-    This may take several passes, because the relay skips a scheduled event while its channel is locked.
-    """
-    process = process_of(relay)
-    deadline = time.monotonic() + timeout
-    while True:
-        await asyncio.to_thread(process.scheduled.run_once, always=True)
-        waiting = await asyncio.to_thread(read_timers, process.database)
-        if waiting.keys().isdisjoint(firing):
-            return await _deliver_and_handle(relay, timeout)
-        if time.monotonic() >= deadline:
-            raise AssertionError(
-                f"a scheduled event is not recorded after {timeout:g} s: an open transaction holds its channel, or the"
-                " log says why"
-            )
-        await asyncio.sleep(_POLL_INTERVAL_SECONDS)
+    async def advance(self, duration: timedelta) -> None:
+        end = self._now + duration
+        while True:
+            # Handle outstanding events first, because their handlers may schedule timers or fail.
+            await self._settle()
+            await self._refresh()
+            earliest = min([*self._timers.values(), *self._retries.values(), *self._occurrences], default=None)
+            if earliest is None or earliest > end:
+                break
+            # Something overdue must not move the clock backward.
+            self._now = max(self._now, earliest)
+            await self._end_backoffs([retry for retry, due in self._retries.items() if due == earliest])
+            firing = [id_ for id_, due in self._timers.items() if due == earliest]
+            await asyncio.to_thread(sql.make_timers_due, self._database, firing)
+            await self._fire([*firing, *await asyncio.to_thread(self._schedule_occurrences, earliest)])
+        self._now = end
 
+    async def end(self) -> None:
+        """Hand the timers and retries back to real time, with the time that they have left."""
+        _clocks[self._relay] = self._now
+        await self._refresh()
+        timers = {id_: due - self._now for id_, due in self._timers.items()}
+        retries = {retry: due - self._now for retry, due in self._retries.items()}
+        await asyncio.to_thread(sql.move_timers, self._database, timers)
+        await asyncio.to_thread(sql.move_retries, self._database, retries)
+        await self._reschedule({retry: left.total_seconds() for retry, left in retries.items()})
 
-async def _deliver_and_handle(relay: Relay, timeout: float) -> None:
-    if process_of(relay).consumers.declared:
-        await run_consumers(relay, timeout=timeout)
-    else:
-        await asyncio.to_thread(run_relay_once, relay, timeout=timeout)
+    async def _read(self) -> tuple[dict[bytes, sql.Timer], dict[sql.Retry, sql.Timer]]:
+        consumers = self._process.consumers.declared
+        timers = await asyncio.to_thread(sql.read_timers, self._database)
+        retries = await asyncio.to_thread(sql.read_retries, self._database, consumers)
+        return timers, {retry: timer for retry, timer in retries.items() if retry not in self._ended_retries}
+
+    async def _refresh(self) -> None:
+        timers, retries = await self._read()
+        self._timers = self._with_due_times(timers, self._timers)
+        self._retries = self._with_due_times(retries, self._retries)
+
+    def _with_due_times(self, waiting: Mapping[K, sql.Timer], known: Mapping[K, datetime]) -> dict[K, datetime]:
+        return {key: known.get(key, self._now + timer.delay) for key, timer in waiting.items()}
+
+    async def _end_backoffs(self, retries: Collection[sql.Retry]) -> None:
+        self._ended_retries.update(retries)
+        await self._reschedule(dict.fromkeys(retries, 0.0))
+
+    async def _reschedule(self, delays: Mapping[sql.Retry, float | None]) -> None:
+        for runner in self._process.consumers.runners:
+            own = {str(retry.event_id): delay for retry, delay in delays.items() if retry.consumer == runner.name}
+            if own:
+                await asyncio.wait_for(runner.reschedule_backoffs(own), self._timeout)
+
+    def _schedule_occurrences(self, planned: datetime) -> list[bytes]:
+        """Add a timer without a delay for each recurring event that occurs at this time. Return their event IDs."""
+        ids = []
+        for index, schedule in enumerate(self._process.declared_schedules.schedules):
+            if self._occurrences[index] == planned:
+                self._occurrences[index] = schedule.cron.next_after(planned)
+                # The usual ID depends on the time, and would be a duplicate if another test has passed the same day.
+                event = dataclasses.replace(schedule.event_at(planned), event_id=uuid.uuid4())
+                row = self._process.outbox.recorder.dry_run(event)
+                sql.add_due_timer(self._database, row)
+                ids.append(row.event_id.bytes)
+        return ids
+
+    async def _fire(self, firing: Collection[bytes]) -> None:
+        """Run the scheduler until these timers have fired. It skips a timer while its channel is locked."""
+        deadline = time.monotonic() + self._timeout
+        while firing:
+            await asyncio.to_thread(self._process.scheduled.run_once, always=True)
+            waiting = await asyncio.to_thread(sql.read_timers, self._database)
+            if waiting.keys().isdisjoint(firing):
+                return
+            if time.monotonic() >= deadline:
+                raise AssertionError(
+                    f"a scheduled event is not recorded after {self._timeout:g} s: an open transaction holds its"
+                    " channel, or the log says why"
+                )
+            await asyncio.sleep(_POLL_INTERVAL_SECONDS)
+
+    async def _settle(self) -> None:
+        if self.progress is None:
+            await asyncio.to_thread(run_relay_once, self._relay, timeout=self._timeout)
+        else:
+            await self.progress.wait(self._timeout)

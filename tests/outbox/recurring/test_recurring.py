@@ -1,6 +1,5 @@
 """Each occurrence of a recurring event is recorded once. Most tests choose the time that the database reports."""
 
-import asyncio
 import uuid
 from datetime import UTC, datetime, timedelta
 
@@ -18,7 +17,6 @@ from tests.support.waiting import until, wait_until
 from zzol_relay import ConfigurationError, Event, InvalidEventError
 from zzol_relay.app.internals import process_of
 from zzol_relay.outbox.recurring.sql.store import RecurringStore
-from zzol_relay.testing import pass_time, timers
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 
@@ -300,18 +298,6 @@ def test_a_relay_without_schedules_has_no_job_and_reads_nothing(make_relay, engi
     relay.beat()
     assert "recurring" not in relay.health().loops
     assert reads == []
-
-
-@ON_ONE_DATABASE
-async def test_nothing_recurs_during_pass_time(declare, engine, monkeypatch):
-    relay = declare(EVERY_SECOND)
-
-    async def tick(*_):
-        await asyncio.to_thread(process_of(relay).recurring._tick)
-
-    monkeypatch.setattr(timers, "_step_through", tick)
-    await pass_time(relay, 60)
-    assert RecurringStore(process_of(relay).database).read()[1] == {}
 
 
 @ON_ONE_DATABASE

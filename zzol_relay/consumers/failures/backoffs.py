@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import uuid
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from zzol_relay.base.background.thread_pool import ThreadPool
@@ -23,6 +23,8 @@ from zzol_relay.consumers.transactions.stores import ConsumerStores
 
 _MAX_ERROR_CHARS = 200
 _PRUNE_INTERVAL_POLLS = 30
+HELD_SECONDS = 1e6
+"""The delay of a backoff that a test's clock will end."""
 
 
 class _Wait(NamedTuple):
@@ -38,6 +40,7 @@ class Backoffs:
     def __init__(self, context: ConsumerContext, stores: ConsumerStores) -> None:
         self._consumer = context.consumer
         self._resumes = context.resumes_backoffs
+        self.are_held = context.holds_backoffs
         self._lanes = context.lanes
         self._failures = stores.failures
         self._actions = OperatorActions(stores.dead_letters)
@@ -70,9 +73,15 @@ class Backoffs:
     def finished(self, received: Received) -> None:
         self._waits.pop(key_of(received), None)
 
-    def end_postponements(self) -> None:
-        self._lanes.retry_now({wait.lane for wait in self._waits.values() if wait.is_postponed})
+    def end_all(self) -> None:
+        self._lanes.retry_now({wait.lane for wait in self._waits.values()})
         self._waits = {key: wait for key, wait in self._waits.items() if not wait.is_postponed}
+
+    def reschedule(self, delays: Mapping[str, float | None]) -> None:
+        """Give the events with these IDs a new delay in seconds, or hold them if it is None."""
+        waits = [wait for wait in self._waits.values() if wait.failing.event_id in delays]
+        new = {wait.lane: delays[wait.failing.event_id] for wait in waits}
+        self._lanes.reschedule({lane: HELD_SECONDS if delay is None else delay for lane, delay in new.items()})
 
     async def resume(self, taken_over: Sequence[Received]) -> dict[str, float]:
         """Return the seconds left to wait, by entry ID, for those entries that were waiting in another process.
@@ -80,13 +89,15 @@ class Backoffs:
         Only a failed attempt keeps its time. Other waits end now, since the restart may have removed their cause.
         """
         by_event = {id_: one for one in taken_over if (id_ := _uuid_or_none(_event_or_entry_id(one)))}
-        if not by_event or not self._resumes:
+        if not by_event or not (self._resumes or self.are_held()):
             return {}
         stored = await self._thread.run(self._failures.retries, self._consumer.name, by_event)
         delays = {}
         for event_id, retry in stored.items():
             received = by_event[event_id]
             delays[received.id] = retry.due_in if retry.used_attempt else 0.0
+            if self.are_held():
+                delays[received.id] = HELD_SECONDS
             if delays[received.id]:
                 lane = lane_of(self._consumer.stream.name, received)
                 self._add(lane, received, max(1, received.deliveries - 1), _first_line(retry.error), is_postponed=False)
@@ -94,6 +105,8 @@ class Backoffs:
 
     async def poll(self) -> None:
         """End the backoff of events that an operator has retried or discarded."""
+        if self.are_held():
+            return
         self._polls += 1
         if self._polls % _PRUNE_INTERVAL_POLLS == 0:
             self._waits = {key: wait for key, wait in self._waits.items() if self._lanes.buffer.holds(*key)}
