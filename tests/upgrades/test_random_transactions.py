@@ -33,8 +33,10 @@ def test_with_two_workers_and_an_old_one(
     # The old worker starts first, so that it becomes the leader.
     old = run_child(OLD_WORKER, database_url, redis_server.url, str(tmp_path))
     old.wait_for_line("ready", 60)
-    make_relay(engine)
-    game = Game(make_relay(engine), engine, f"{driver} {seed}")
+    # Events from a raw commit wait for the poller, and later commits in their channels would wait for them.
+    settings = {"poller_delay": 0.2, "commit_wait": 0.01}
+    make_relay(engine, **settings)
+    game = Game(make_relay(engine, **settings), engine, f"{driver} {seed}")
     game.play(driver, transactions=60)
     game.check(redis_client)
     old.send("stop")
