@@ -55,7 +55,7 @@ def write_results(relay: Relay) -> None:
     result is saved only once.
     """
 
-    @relay.consumer("results", stream=RESULTS, types=["minigame.finished", "roulette.finished"])
+    @relay.consumer("results", on_replay="apply", stream=RESULTS, types=["minigame.finished", "roulette.finished"])
     def write(session: Session, event: InboundEvent) -> None:
         try:
             if event.type == "minigame.finished":

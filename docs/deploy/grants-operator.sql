@@ -8,7 +8,7 @@ GRANT SELECT, UPDATE (status, updated_at) ON `game`.`zzol_outbox_undone` TO 'zzo
 GRANT SELECT, UPDATE (due_at, ended_at) ON `game`.`zzol_outbox_scheduled` TO 'zzol_operator'@'%';
 GRANT SELECT, INSERT, UPDATE (outcome, processed_at) ON `game`.`zzol_inbox_event` TO 'zzol_operator'@'%';
 GRANT SELECT ON `game`.`zzol_inbox_checkpoint` TO 'zzol_operator'@'%';
-GRANT SELECT, UPDATE (status, replays, updated_at) ON `game`.`zzol_inbox_dead_letter` TO 'zzol_operator'@'%';
+GRANT SELECT, UPDATE (status, replays, updated_at, out_of_order_replay) ON `game`.`zzol_inbox_dead_letter` TO 'zzol_operator'@'%';
 GRANT SELECT ON `game`.`zzol_relay_instance` TO 'zzol_operator'@'%';
 GRANT SELECT, UPDATE (progress) ON `game`.`zzol_relay_duty` TO 'zzol_operator'@'%';
 GRANT SELECT, INSERT ON `game`.`zzol_relay_audit` TO 'zzol_operator'@'%';

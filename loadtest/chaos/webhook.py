@@ -30,7 +30,7 @@ _PHASE_SECONDS = 5.0
 
 def declare_webhook(relay: Relay) -> None:
     url = f"http://{HOST}:{os.environ['CHAOS_BACKEND_PORT']}/"
-    relay.webhook("chaos-webhook", stream="room", url=url, secret="A" * 32)
+    relay.webhook("chaos-webhook", stream="room", url=url, secret="A" * 32, on_replay="apply")
 
 
 @contextlib.asynccontextmanager

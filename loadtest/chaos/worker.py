@@ -45,7 +45,7 @@ def _relay(name: str, activities: Sequence[str], rng: random.Random) -> Relay:
     relay = Relay(Settings.load().database_url, streams(activities), name=name)
     linger = 0.025 if "full-pages" in activities else 0.0
 
-    @relay.consumer("chaos", stream="room", linger=linger)
+    @relay.consumer("chaos", stream="room", on_replay="apply", linger=linger)
     def handle(session: Session, event: InboundEvent) -> None:
         assert event.event_id is not None
         session.execute(

@@ -45,7 +45,14 @@ class Backend:
 
     def declare(self, relay: Relay, policies: Policies) -> None:
         url = "http://backend.invalid"
-        relay.webhook("effects", stream="room", url=url, secret="5c" * 32, on_dead_letter=policies.on_dead_letter)
+        relay.webhook(
+            "effects",
+            stream="room",
+            url=url,
+            secret="5c" * 32,
+            on_dead_letter=policies.on_dead_letter,
+            on_replay=policies.on_replay,
+        )
 
     @contextmanager
     def receiving(self) -> Iterator[None]:

@@ -5,20 +5,16 @@ from __future__ import annotations
 import dataclasses
 import time
 import uuid
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
-from unittest import mock
 
 from sqlalchemy import text
-from sqlalchemy.event import listen
 from sqlalchemy.orm import Session
 
 from loadtest.schedules.ledger import Ledger
 from loadtest.schedules.servers import Database
 from loadtest.schedules.steps import Discard, EventKind, Policies, Replay, Role, Selection
 from zzol_relay import DeadLetterFilter, InboundEvent, Relay
-from zzol_relay.consumers.transactions.transaction import Transaction
 
 T = TypeVar("T")
 
@@ -70,26 +66,6 @@ class FailingConsumer:
             older = self._ledger.events[letter.number]
             if older.channel == channel and letter.status == "PENDING" and older.replayed_at["consumer"] < began_at:
                 older.was_passed_while_pending = True
-
-
-@contextmanager
-def noting_ignored_events(ledger: Ledger) -> Iterator[None]:
-    """Record the events that an old reader skips.
-
-    Skipping leaves no inbox row and calls no handler, so the only way to observe it is to patch the consumer.
-    """
-    record_step = Transaction._record_step
-
-    def record_and_note(transaction: Transaction[Any], step: Any, *arguments: Any) -> None:
-        def note(_: object) -> None:
-            ledger.events[step.event.data].was_ignored = True
-
-        record_step(transaction, step, *arguments)
-        if step.decision == "ignored" and transaction._consumer.versions == _NEWEST_VERSIONS["old reader"]:
-            listen(transaction.connection, "commit", note)
-
-    with mock.patch.object(Transaction, "_record_step", record_and_note):
-        yield
 
 
 def operate(relay: Relay, step: Replay | Discard, database: Database, ledger: Ledger) -> None:

@@ -56,8 +56,6 @@ class End:
     retentions_ms: Collection[str] = ()
     """The retention periods stored with the shards in Redis."""
     dead_letters: Sequence[DeadLetter] = ()
-    declined: Collection[int] = ()
-    """The numbers of the events that the consumer declined when it read them from the stream."""
 
     @property
     def valid(self) -> list[Entry]:
@@ -133,5 +131,4 @@ def end_of(world: World) -> End:
         known_origins=redis.known_origins(),
         retentions_ms=redis.retentions_ms(),
         dead_letters=world.servers.database.consumer_dead_letters(),
-        declined=world.servers.database.declined(),
     )

@@ -43,8 +43,6 @@ class LedgerEvent:
     discarded_from: Queue | None = None
     was_offered_to_old_reader: bool = False
     """An old reader was running while the event was in the stream."""
-    was_ignored: bool = False
-    """An old reader skipped the event as unknown, in a transaction that committed."""
     was_handled_undeclared: bool = False
     was_passed_while_pending: bool = False
     """While this event's replay was pending, the handler received a newer dead letter from the same channel."""

@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from contextlib import closing
 
 from loadtest.schedules import traps
-from loadtest.schedules.dead_letters import noting_ignored_events
 from loadtest.schedules.end import end_of
 from loadtest.schedules.plan import schedule_of
 from loadtest.schedules.process import without_threads
@@ -57,7 +56,6 @@ def play(servers: Servers, schedule: Schedule) -> Outcome:
         traps.at_each_request(servers.clock),
         without_threads(),
         closing(World(servers, schedule)) as world,
-        noting_ignored_events(world.ledger),
         world.backend.receiving(),
     ):
         # Make the retry backoff deterministic.

@@ -124,13 +124,6 @@ class Database:
         rows = self.rows("SELECT id, fields, status FROM zzol_inbox_dead_letter ORDER BY id")
         return [DeadLetter(id_, int(msgspec.msgpack.decode(fields)["data"]), status) for id_, fields, status in rows]
 
-    def declined(self) -> set[int]:
-        """Return the numbers of the events that the consumer's inbox lists as declined."""
-        rows = self.rows(
-            "SELECT payload FROM zzol_outbox_event JOIN zzol_inbox_event USING (event_id) WHERE outcome = 'declined'"
-        )
-        return {int(payload) for (payload,) in rows}
-
     def empty(self) -> None:
         self._run(*(f"DELETE FROM {table}" for table in self._tables))
         self._truncate_outbox()

@@ -9,13 +9,9 @@ With --replays
 After the last step, the handler is fixed and all processes are upgraded. The verdict runs before and after the operator
 replays the remaining dead letters, with these extra requirements:
 
-- Each event is applied once, is a dead letter, or was discarded. Three consumer arguments allow exceptions:
+- Each event is applied once, is a dead letter, or was discarded. Two consumer arguments allow exceptions:
   - With ``unknown="ack"``, a rolled-back process may skip an event whose type or version it doesn't know. It must not
     skip a replay of one of the consumer's dead letters.
-  - With ``on_replay="decline"``, the consumer may skip an event replayed from the outbox if it has already handled a
-    later event in that channel.
-  - With both of these, an event that was skipped as unknown may be skipped again if Redis loses it and the relay
-    resends it. The consumer has already moved past that event, so it looks like a late replay.
   - With ``on_dead_letter="block"``, events may still be waiting behind a dead letter in their channel.
 - Handlers receive only the types and versions they declared.
 - If several of a channel's dead letters are waiting to be replayed, the consumer starts with the oldest.
@@ -205,9 +201,6 @@ class Verdict:
         if event.number in statuses or "consumer" in event.replayed_at:
             expected = "DISCARDED" if event.discarded_from == "consumer" else "DEAD_LETTER"
             return statuses.get(event.number) == expected
-        if event.number in self._end.declined:
-            is_late_replay = "outbox" in event.replayed_at and self._may_be_declined(event, policies)
-            return is_late_replay or self._may_stay_ignored(event, policies)
         dead_channels = {self._events[number].channel for number, status in statuses.items() if status == "DEAD_LETTER"}
         is_blocked = policies.on_dead_letter == "block" and event.channel in dead_channels
         return is_blocked or self._may_be_ignored(event, policies)
@@ -215,25 +208,11 @@ class Verdict:
     def _may_be_ignored(self, event: LedgerEvent, policies: Policies) -> bool:
         return policies.unknown == "ack" and event.kind != "old" and event.was_offered_to_old_reader
 
-    def _may_stay_ignored(self, event: LedgerEvent, policies: Policies) -> bool:
-        """Return whether the consumer may decline an event that it ignored earlier.
-
-        Ignoring an event advances the checkpoint, so if Redis loses the event, the resent entry looks like a late
-        replay.
-        """
-        was_rightly_ignored = event.was_ignored and self._may_be_ignored(event, policies)
-        was_lost = any(entry.was_lost for entry in self._end.entries_of(event))
-        return was_rightly_ignored and was_lost and policies.on_replay == "decline"
-
     def _may_be_declined(self, event: LedgerEvent, policies: Policies) -> bool:
-        """Return whether the consumer declines late replays and has handled a later event in the channel."""
-        handled = set(self._end.effects)
-        if policies.on_gap == "wait" and policies.on_dead_letter == "skip":
-            # With these policies, the consumer counts a dead letter as handled.
-            handled.update(letter.number for letter in self._end.dead_letters)
+        """Return whether the consumer declines late replays and has applied a later event in the channel."""
         later = (each for each in self._alive if each.channel == event.channel and each.number > event.number)
-        has_gone_on = any(each.number in handled or self._may_be_ignored(each, policies) for each in later)
-        return policies.on_replay == "decline" and event.has_key and has_gone_on
+        is_overtaken = any(each.number in self._end.effects for each in later)
+        return policies.on_replay == "decline" and event.has_key and is_overtaken
 
     def _was_replayed_after_newer(self, event: LedgerEvent) -> bool:
         """Return whether the event is a replayed consumer dead letter, applied after a later event in its channel."""

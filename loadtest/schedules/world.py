@@ -229,7 +229,7 @@ class World:
     def _declare_consumer(self, process: SteppedProcess) -> None:
         policies = self.schedule.policies
         if policies is None:
-            process.relay.consumer("effects", stream="room")(save_effect)
+            process.relay.consumer("effects", stream="room", on_replay="apply")(save_effect)
         elif self.schedule.webhook:
             self.backend.declare(process.relay, policies)
         else:

@@ -18,6 +18,10 @@ class Expected:
     dead_letters: list[int] = dataclasses.field(default_factory=list)
     applied_later: list[int] = dataclasses.field(default_factory=list)
     """The effects after the operator has fixed the bug, and replayed or discarded the dead letters."""
+    declined: list[int] = dataclasses.field(default_factory=list)
+    """The dead letters that stay in the queue after their replay."""
+    given_up: list[int] = dataclasses.field(default_factory=list)
+    """The events for which ``on_give_up`` commits."""
     gaps: dict[int, bool] = dataclasses.field(default_factory=dict)
     """The value of ``event.gap``, wherever the manual determines it."""
     ordered: list[set[int]] = dataclasses.field(default_factory=list)
@@ -41,12 +45,21 @@ def _predict_channel(scenario: Scenario, events: list[Sent]) -> Expected:
         if is_blocked:
             expected.applied_later.append(event.number)
         elif event.fault == "has a bug":
+            if scenario.compensates is not None:
+                expected.given_up.append(event.number)
+            if scenario.compensates:
+                continue
             expected.dead_letters.append(event.number)
             if scenario.action == "replay":
                 expected.applied_later.append(event.number)
             is_blocked = scenario.options["on_dead_letter"] == "block" and event.key is not None
         else:
             expected.applied.append(event.number)
+    if scenario.action == "replay" and scenario.on_replay == "decline" and not scenario.out_of_order:
+        sequences = {event.number: event.sequence for event in events if event.sequence is not None}
+        last_applied = max((sequences.get(number, 0) for number in expected.applied), default=0)
+        expected.declined = [each for each in expected.dead_letters if sequences.get(each, last_applied) < last_applied]
+        expected.applied_later = [each for each in expected.applied_later if each not in expected.declined]
     return expected
 
 

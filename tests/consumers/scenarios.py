@@ -46,6 +46,11 @@ class Scenario:
     driver: str = "pymysql"
     leftovers: dict[int, str] = dataclasses.field(default_factory=dict, repr=False)
     """What the handler leaves behind, by event number. This never changes the event's effects."""
+    compensates: bool | None = None
+    """The option for the consumer's ``on_give_up`` callback, or None if it has no such callback."""
+    on_replay: str = "decline"
+    out_of_order: bool = False
+    """Whether the operator's replay also applies the dead letters that later events have overtaken."""
 
 
 def draw(seed: int) -> Scenario:
@@ -65,7 +70,7 @@ def draw(seed: int) -> Scenario:
             "on_gap": on_gap,
             "on_dead_letter": on_dead_letter,
             "types": rng.choice([None, ["paid"]]),
-            "own_transaction": rng.random() < 0.2,
+            "own_transaction": rng.random() < 0.5,
             # An event that fails once has attempts to spare, because a handover can cost it one.
             "max_attempts": 4,
         },
@@ -81,6 +86,9 @@ def draw(seed: int) -> Scenario:
         events=list(_draw_events(rng, kinds, backlog, may_have_gaps)),
         driver=rng.choice(["pymysql", "pymysql", "asyncmy", "aiomysql"]),
         leftovers=_draw_leftovers(rng, backlog + LIVE_EVENTS),
+        compensates=rng.choice([None, False, True]),
+        on_replay=rng.choice(["decline", "decline", "apply"]),
+        out_of_order=rng.random() < 0.5,
     )
 
 

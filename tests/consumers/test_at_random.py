@@ -23,6 +23,7 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from tests.consumers.model import predict
 from tests.consumers.scenarios import draw
 from tests.support.consumers import WRITE, group_is_done, order, record, write
+from tests.support.outbox import column, execute
 from tests.support.selection import seeds
 from tests.support.waiting import until, wait_until
 from zzol_relay import DeadLetterFilter, RejectedError, RelayError, RetryLater, Stream
@@ -40,6 +41,7 @@ PAUSES = (
 
 
 READ = text("SELECT number FROM effect")
+GIVEN_UP = "SELECT number FROM given_up ORDER BY number"
 STRAY = {"channel": "stray", "number": 0}
 """A row that only a leftover task or thread writes, and that must never commit."""
 
@@ -58,6 +60,12 @@ class Handler:
 
     async def handle_async(self, session, event):
         await session.run_sync(self.handle, event)
+
+    async def give_up_async(self, session, event, error):
+        await session.run_sync(self.give_up, event, error)
+
+    def give_up(self, session, event, error):
+        session.execute(text("INSERT INTO given_up VALUES (:number)"), {"number": event.data})
 
     def handle(self, session, event):
         error = self.error_for(event)
@@ -163,11 +171,13 @@ async def test_the_effects_match_the_model(seed, engine, effects, redis_client, 
             own = create_async_engine(engine.url.set(drivername=f"mysql+{scenario.driver}"))
             stack.push_async_callback(own.dispose)
         else:
-            # A late read keeps its connection until its session is garbage collected.
-            own = make_engine(engine.url, max_overflow=-1)
+            own = make_engine(engine.url)
         relay = make_shop(stream, own, consumer_gap_wait=0.1, **scenario.settings)
         handle = handler.handle_async if handler.is_async else handler.handle
-        relay.consumer("billing", stream="orders", **scenario.options)(handle)
+        options = scenario.options | {"on_replay": scenario.on_replay, "compensates": scenario.compensates}
+        if scenario.compensates is not None:
+            options["on_give_up"] = handler.give_up_async if handler.is_async else handler.give_up
+        relay.consumer("billing", stream="orders", **options)(handle)
         await stack.enter_async_context(relay)
 
     def start():
@@ -187,6 +197,8 @@ def play(scenario, handler, producer, start_process, effects, redis_client):
     model = predict(scenario)
     engine = effects.engine
     letters = producer.consumer_dead_letters
+    execute(engine, "CREATE TABLE given_up (number INT)")
+    given_up = sorted(number for channel in model.values() for number in channel.given_up)
 
     send(producer, engine, scenario.events[: scenario.backlog])
     delete_missing(redis_client, scenario.events)
@@ -201,11 +213,19 @@ def play(scenario, handler, producer, start_process, effects, redis_client):
     wait_until(lambda: letters.count() >= len(dead_letters))
     assert sorted(letter.event_id for letter in letters.list()) == dead_letters
 
+    wait_until(lambda: len(column(engine, GIVEN_UP)) >= len(given_up))
+
     handler.is_fixed = True
-    getattr(letters, scenario.action)(DeadLetterFilter())
+    if scenario.action == "replay":
+        letters.replay(DeadLetterFilter(), out_of_order=scenario.out_of_order)
+    else:
+        letters.discard(DeadLetterFilter())
+    wait_until(lambda: "PENDING" not in column(engine, "SELECT status FROM zzol_inbox_dead_letter"))
     wait_until(lambda: all(group_is_done(redis_client, key=key) for key in shard_keys(redis_client)))
     assert_effects(effects, model, {key: channel.applied + channel.applied_later for key, channel in model.items()})
-    assert letters.count() == 0
+    declined = sorted(id_of(number) for channel in model.values() for number in channel.declined)
+    assert sorted(letter.event_id for letter in letters.list()) == declined
+    assert column(engine, GIVEN_UP) == given_up
     for key, channel in model.items():
         wrong_gaps = {number: not gap for number, gap in channel.gaps.items() if handler.gaps.get(number, gap) != gap}
         assert not wrong_gaps, key

@@ -83,7 +83,7 @@ def test_a_compensated_event_is_resolved_and_never_applied(own_transaction, star
     add_numbers(redis_client, "A", [3])
     relay = start(handle, callback, declare={"own_transaction": own_transaction, "on_dead_letter": "block"})
     effects.wait_for(3)
-    assert relay.consumer_dead_letters.replay([1]) == 0
+    assert relay.consumer_dead_letters.replay(column(engine, "SELECT id FROM zzol_inbox_dead_letter")) == 0
     add_numbers(redis_client, "A", [2], id=event_id, replay="1")
     wait_until(lambda: group_is_done(redis_client))
 

@@ -243,7 +243,7 @@ def test_repaired_events_that_were_applied_dead_or_waiting_for_a_retry(shop, eff
 def test_a_repaired_event_behind_later_ones_is_a_replay(shop, days, handled):
     """As after a republish that Redis has lost again. But the inbox forgets after a week what was handled."""
     here, seen = shop(), []
-    here.consume(lambda session, event: seen.append((event.data, event.replayed)))
+    here.consume(lambda session, event: seen.append((event.data, event.replayed)), declare={"on_replay": "apply"})
     add_entry(here.redis, "A", 2, sequence=2)
     add_entry(here.redis, "A", 1, sequence=1, formerids=f"{round(time.time() - days * 86400) * 1000}-0 nonsense")
     wait_until(lambda: group_is_done(here.redis))

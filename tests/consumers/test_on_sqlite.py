@@ -23,5 +23,5 @@ def test_a_consumer_handles_fails_and_replays(given, sqlite_url, sqlite_engine, 
     wait_until(lambda: 2 in effects.of("A"))
     assert effects.of("A") == [2]
 
-    assert relay.consumer_dead_letters.replay(DeadLetterFilter()) == 1
+    assert relay.consumer_dead_letters.replay(DeadLetterFilter(), out_of_order=True) == 1
     wait_until(lambda: effects.of("A") == [2, 1])

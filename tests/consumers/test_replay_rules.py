@@ -153,9 +153,10 @@ def test_a_replay_is_declined_after_a_newer_dead_letter(died_in_order, engine, s
     wait_until(lambda: "PENDING" not in column(engine, "SELECT status FROM zzol_inbox_dead_letter"))
     assert effects.of("A") == [4]
     assert relay.consumer_dead_letters.list()[0].last_error.startswith("declined")
-    # An event in flight is not stale.
+    # An event that was still in flight is neither dropped as stale nor applied over newer data.
     add_numbers(redis_client, "A", [1])
-    wait_until(lambda: effects.of("A") == [4, 1])
+    wait_until(lambda: relay.consumer_dead_letters.count() == 2)
+    assert effects.of("A") == [4]
 
 
 @pytest.mark.extended

@@ -25,7 +25,7 @@ def consume(relay: Relay, *names: str) -> None:
         def handle(session: Session, event: InboundEvent, name: str = name) -> None:
             session.execute(WRITE, {"channel": name, "number": event.data})
 
-        relay.consumer(name, stream="orders")(handle)
+        relay.consumer(name, stream="orders", on_replay="apply")(handle)
 
 
 @pytest.mark.extended
@@ -68,7 +68,7 @@ def test_a_replay_handles_events_again_unless_they_were_applied(engine, start_co
         if event.replayed:
             replayed.append(event.data)
 
-    start_consumer(handle, max_attempts=1)
+    start_consumer(handle, declare={"on_replay": "apply"}, max_attempts=1)
 
     def send(*numbers: int, **marks: str) -> None:
         for number in numbers:
@@ -86,13 +86,13 @@ def test_a_replay_handles_events_again_unless_they_were_applied(engine, start_co
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-def test_a_consumer_can_decline_replayed_events_that_are_old(engine, start_consumer, redis_client, effects):
+def test_a_consumer_declines_replayed_events_that_are_old(engine, start_consumer, redis_client, effects):
     """So that old state does not overwrite new state. A replayed event that is the next one is handled."""
-    relay = start_consumer(declare={"on_replay": "decline"})
+    relay = start_consumer()
     add_numbers(redis_client, "A", [2])
     add_numbers(redis_client, "A", [1], replay="1")
     add_numbers(redis_client, "A", [3], restored="true")
-    wait_until(lambda: inbox(engine) == {"applied": 2, "declined": 1} and group_is_done(redis_client))
+    wait_until(lambda: inbox(engine) == {"applied": 2, "dead": 1} and group_is_done(redis_client))
     assert effects.of("A") == [2, 3]
     assert sum(fact.declined for fact in relay.facts.of(ConsumerHandled)) == 1
 

@@ -12,9 +12,10 @@ pytestmark = pytest.mark.quick
     [
         (5, None, {}, Decision.STALE),
         (5, None, {"replayed": True}, Decision.APPLY),
-        (5, None, {"replayed": True, "on_replay": "decline"}, Decision.DECLINED),
-        (8, None, {"replayed": True, "on_replay": "decline"}, Decision.APPLY),
-        (None, None, {"replayed": True, "on_replay": "decline"}, Decision.APPLY),
+        (5, None, {"replayed": True, "is_declined": True}, Decision.DECLINED),
+        (5, "dead", {"replayed": True, "is_declined": True}, Decision.DUPLICATE),
+        (5, None, {"is_declined": True}, Decision.STALE),
+        (8, None, {"is_declined": True}, Decision.DECLINED),
         *((5, outcome, {"replayed": True}, Decision.APPLY) for outcome in ("stale", "dead", "declined")),
         *((5, outcome, {"replayed": True}, Decision.DUPLICATE) for outcome in ("applied", "rejected")),
         *((8, outcome, {}, Decision.DUPLICATE) for outcome in ("applied", "stale", "dead", "declined", "rejected")),

@@ -211,7 +211,7 @@ def test_a_declined_replay_is_not_advised_again(start_consumer, engine, effects,
     wait_until(relay.consumer_dead_letters.count)
     for path in paths:
         page = visitor.get(path).text
-        assert "make it manually" in page
+        assert "replay it out of order" in page
         assert (advice in page, highlight in page, traceback in page) == (False, False, False)
 
 
@@ -251,3 +251,26 @@ def test_the_page_of_an_event_says_when_it_has_stopped_counting(behind, shown, p
     assert f"Its channel has {shown} later events waiting for it." in admin.get(f"/events/{first.event_id}").text
     make_dead(engine, "sequence = 1")
     assert f"<strong>{shown} later events</strong>" in admin.get(f"/events/{first.event_id}").text
+
+
+@pytest.mark.parametrize("on_replay", ["decline", "apply"])
+def test_the_confirmation_offers_to_apply_overtaken_events(on_replay, start_consumer, engine, effects, visit):
+    def handle(session: Any, event: Any) -> None:
+        assert event.data == 2 or event.replayed
+        write(session, event)
+
+    relay = start_consumer(handle, declare={"on_replay": on_replay}, max_attempts=1)
+    record_orders(relay, engine, [order("A", 1), order("A", 2), order("B", 3)])
+    wait_until(lambda: relay.consumer_dead_letters.count() == 2 and effects.count())
+    visitor = visit(relay)
+    visitor.log_in()
+    form = {"do": "replay-matching", "expected": "2"}
+
+    def is_offered():
+        page = visitor.post("/consumer-dead-letters/preview", form).text
+        return "For 1 event, the consumer has already applied" in page and 'name="out_of_order"' in page
+
+    # The dashboard learns the consumer's policy from a heartbeat.
+    wait_until(lambda: is_offered() == (on_replay == "decline"))
+    visitor.post("/consumer-dead-letters/act", form | ({"out_of_order": "yes"} if on_replay == "decline" else {}))
+    effects.wait_for(3)

@@ -42,7 +42,7 @@ def statuses(engine: Engine) -> list[str]:
 
 def test_a_replayed_entry_is_handled_once_or_fails_again(engine, start_consumer, effects, redis_client):
     handler = Handler(1, 3)
-    relay = start_consumer(handler, max_attempts=2)
+    relay = start_consumer(handler, declare={"on_replay": "apply"}, max_attempts=2)
     letters = relay.consumer_dead_letters
     add_numbers(redis_client, "A", [1, 2, 3, 4])
     redis_client.xadd(KEY, {"no": "event"})

@@ -89,12 +89,12 @@ def test_a_replay_obeys_the_rules_of_a_live_event(servers, name):
     assert "2 done" in outcome.state
 
 
-def test_an_event_that_an_old_reader_has_ignored_may_be_declined_after_a_loss(servers):
+def test_an_event_that_an_old_reader_has_ignored_is_applied_after_a_loss(servers):
     ignored = (Start("R", "old reader"), Record("A", "room:A", kind="new type"), Round(), Round(), Round())
     steps = (*ignored, Start("R", "reader"), RedisFault(0, "comes back as its copy"))
     outcome = play(servers, Schedule(steps, readers=True, policies=Policies(on_replay="decline")))
     assert outcome.findings == [], outcome.state
-    assert servers.database.declined() == {1}
+    assert (1,) in servers.database.rows("SELECT number FROM effect")
 
 
 def test_a_dead_letter_is_not_declined_because_an_old_reader_ignored_its_copy(servers):
@@ -125,7 +125,7 @@ def test_a_replay_that_passes_an_older_one_is_found(servers, monkeypatch):
 
 @pytest.mark.release
 def test_a_replay_that_is_not_declined_is_found(servers, monkeypatch):
-    monkeypatch.setattr(DeadLetterQueue, "has_newer_done", lambda *_: False)
+    monkeypatch.setattr("zzol_relay.consumers.transactions.transaction.declines", lambda *_: False)
     assert kinds_found(servers, CASES["the newer one first"]) == {"not declined"}
 
 

@@ -9,7 +9,7 @@ from loadtest.schedules.excuses import Excuse
 from loadtest.schedules.ledger import Ledger, Overlap
 from loadtest.schedules.process import Subscriber
 from loadtest.schedules.servers import Entry
-from loadtest.schedules.steps import MAX_ATTEMPTS, Policies, Schedule
+from loadtest.schedules.steps import MAX_ATTEMPTS, Schedule
 from loadtest.schedules.verdict import Verdict
 
 TOO_OLD = "the stream held events that are older than the outbox keeps them"
@@ -232,22 +232,6 @@ def test_scheduled_events_keep_their_place(second_is_scheduled):
     story.entry(second, 1)
     story.entry(first, 2)
     assert kinds(story) == ["sent before it was due", "out of order in the stream"]
-
-
-@pytest.mark.parametrize("fault", [None, "only offered", "declared", "not lost", "leave", "apply"])
-def test_a_declined_repair_needs_proof_that_the_event_was_ignored_by_policy(fault):
-    story = Story()
-    policies = Policies("leave" if fault == "leave" else "ack", "apply" if fault == "apply" else "decline")
-    story.schedule = Schedule((), readers=True, policies=policies)
-    event = story.event()
-    event.kind = "old" if fault == "declared" else "new type"
-    event.was_offered_to_old_reader = True
-    event.was_ignored = fault != "only offered"
-    if fault != "not lost":
-        story.entry(event, 1, was_lost=True)
-    story.entry(event, 2)
-    story.more["declined"] = {event.number}
-    assert kinds(story) == (["not consumed"] if fault else [])
 
 
 @pytest.mark.parametrize("at", [9, 20])

@@ -8,7 +8,7 @@ that decide which retries a discard skips.
 # Stored
 
 REPLAY_DECLINED = "declined: later events"
-"""The start of a dead letter's error after ``on_replay="decline"``. The dashboard's templates match it too."""
+"""The start of a dead letter's error if a later event was applied. The dashboard's templates match it too."""
 ALL_TYPES = "all types"
 """A heartbeat's value for a consumer that has no ``types``."""
 OLDER_THAN_OUTBOX = "older than the outbox keeps"

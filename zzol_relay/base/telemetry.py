@@ -383,7 +383,7 @@ class ConsumerHandled(TelemetryEvent):
         unknown: Entries with an unknown event type or version.
         gaps: Entries that followed a gap in their channel's sequence numbers.
         lost: Entries that were trimmed before they could be handled.
-        declined: Entries that were replayed too late, and skipped because of ``on_replay="decline"``.
+        declined: Entries that became dead letters because a later event in their channel had been applied.
         compensated: Entries that used up their attempts, and that ``on_give_up`` has compensated.
     """
 

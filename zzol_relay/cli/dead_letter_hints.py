@@ -98,3 +98,17 @@ def report_exhausted(ids: Sequence[uuid.UUID | int]) -> None:
 
 def _store_of_consumers(relay: Relay) -> ConsumerDeadLetterStore:
     return ConsumerDeadLetterStore(process_of(relay).database, relay.settings)
+
+
+def report_overtaken(relay: Relay, which: Sequence[int] | DeadLetterFilter, *, out_of_order: bool) -> None:
+    """Say how many of the selected consumer dead letters could overwrite newer data."""
+    store = ConsumerDeadLetterStore(process_of(relay).database, relay.settings)
+    if not (number := store.count_overtaken(which)):
+        return
+    if out_of_order:
+        result = "They can overwrite newer data."
+    else:
+        result = (
+            'Unless their consumer has on_replay="apply", they stay in the queue. To apply them, add --out-of-order.'
+        )
+    print_note(f"dead letters that a later event of their channel has overtaken: {number:,}. {result}")

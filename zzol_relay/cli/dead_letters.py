@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import functools
 import sys
 import uuid
 from datetime import datetime
@@ -20,6 +21,7 @@ from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.dead_letter_hints import (
     report_exhausted,
+    report_overtaken,
     suggest_event_ids,
     suggest_other_consumers,
     suggest_other_kind,
@@ -97,6 +99,14 @@ _STATUSES = {
     _Resolution.ALL: ("DEAD_LETTER", "PENDING", "DONE", "DISCARDED", "COMPENSATED"),
 }
 
+OutOfOrder = Annotated[
+    bool,
+    typer.Option(
+        "--out-of-order",
+        help="Apply consumer dead letters even after later events of their channels, which can overwrite newer data."
+        " Not available for discard.",
+    ),
+]
 WithStatus = Annotated[
     _Resolution | None,
     typer.Option(
@@ -259,6 +269,7 @@ def move(
     yes: Yes = False,
     wait: Wait = None,
     pending: Pending = False,
+    out_of_order: OutOfOrder = False,
 ) -> None:
     """Replay or discard dead letters, selected by ID or by filter."""
     refuse_empty_consumer(consumer)
@@ -284,6 +295,8 @@ def move(
     if len({isinstance(id, int) for id in ids}) > 1:
         raise typer.BadParameter("give either event ids or numbers, not both")
     consumers = consumers or consumer is not None or any(isinstance(id, int) for id in ids)
+    if out_of_order and (context.info_name == "discard" or not consumers):
+        raise typer.BadParameter("--out-of-order applies only to a replay of consumer dead letters")
     if pending:
         if not consumers:
             raise typer.BadParameter(
@@ -299,7 +312,9 @@ def move(
     question = "Replay {}{}?" if replay else "Permanently discard {}{}?"
     with open_relay(options_of(context)) as relay:
         letters = _dead_letters(relay, consumers)
-        act = letters.replay if replay else letters.discard
+        act = functools.partial(letters.replay, out_of_order=out_of_order) if replay else letters.discard
+        if replay and consumers:
+            report_overtaken(relay, ids or row_filter, out_of_order=out_of_order)
         waiter = None if wait is None else ReplayWaiter(relay, wait)
         tag = waiter.tag if waiter else None
         if every:

@@ -78,7 +78,7 @@ class Consumer:
     unknown: UnknownPolicy = "ack"
     on_gap: GapPolicy = "apply"
     on_dead_letter: _DeadLetterPolicy = "skip"
-    on_replay: ReplayPolicy = "apply"
+    on_replay: ReplayPolicy = "decline"
     upcast: Callable[[InboundEvent], InboundEvent] | None = None
     start: _Start = "begin"
     webhook: Webhook | None = None

@@ -10,6 +10,7 @@ In this module, *letters* means the rows of any of these lists.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
 import uuid
 from collections.abc import Callable, Mapping, Sequence
@@ -43,6 +44,7 @@ from zzol_relay.dead_letters.sql.failure_list import (
     PreviewCount,
     freeze,
 )
+from zzol_relay.operations.compared_settings import consumers_that_apply_replays
 from zzol_relay.operations.diagnosis import is_silent
 from zzol_relay.operations.diagnosis.disagreements import deployment_settings
 from zzol_relay.operations.formatting import format_payload, parse_duration, parse_number, parse_time
@@ -258,6 +260,14 @@ class ListPages:
         settings = deployment_settings(sample, self._site.settings)
         running = [each for each in sample.instances if not is_silent(each, settings)]
         has_worker = any("worker" in each.role and each.redis_standing != "retired" for each in running)
+        overtaken = 0
+        if self._kind == CONSUMERS and choice.action == "replay":
+            overtaken = await self._site.fetch(
+                self.letters.store.count_overtaken,
+                choice.ids if choice.selected else freeze(choice.query.filter(), now),
+                except_for=consumers_that_apply_replays(each.heartbeat for each in running),
+                scan_limit=counted.scanned,
+            )
         fields = [
             ("do", form.get("do")),
             ("expected", str(counted.number)),
@@ -276,7 +286,7 @@ class ListPages:
         return self._site.render(
             request, "preview.html", viewer, path=self._kind, noun=_NOUNS[self._kind], choice=choice,
             messages=fold(errors), checked=len(errors), cause=cause,
-            counted=counted, spared=spared, fields=fields, max_replays=MAX_REPLAYS,
+            counted=counted, spared=spared, overtaken=overtaken, fields=fields, max_replays=MAX_REPLAYS,
             worker=has_worker, redis=sample.redis_error is None,
             policy=settings.on_dead_letter, retention=settings.retention, inbox_retention=settings.inbox_retention,
         )  # fmt: skip
@@ -296,6 +306,8 @@ class ListPages:
                 which = dataclasses.replace(which, only_rows=frozenset(_parse_numbers(form.get("rows"))))
         actor = f"{viewer.name} (dashboard)"
         move: Callable[..., int] = getattr(self.letters, choice.action)
+        if self._kind == CONSUMERS and choice.action == "replay" and form.get("out_of_order"):
+            move = functools.partial(move, out_of_order=True)
 
         def work(tag: str, progress: Any) -> int:
             try:

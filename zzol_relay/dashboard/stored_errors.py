@@ -43,8 +43,8 @@ _EXPLANATIONS = (
     ),
     Explanation(
         REPLAY_DECLINED,
-        "The consumer had already handled later events in this channel, and is configured to refuse replays that"
-        " arrive out of order.",
+        "The consumer had already applied later events in this channel. It applies an older one only if you replay"
+        " that out of order.",
     ),
     Explanation(
         "does its handler end the process?",

@@ -67,11 +67,13 @@ class FailedEvents(Generic[Letter, Id]):
         actor: str | None,
         progress: Progress | None,
         tag: str | None,
+        out_of_order: bool = False,
     ) -> int:
         refuse_async(progress=progress)
+        store = self.store.out_of_order() if out_of_order else self.store
         total = 0
         try:
-            for moved in self.store.move(action, which, actor or process_user(), limit=limit, tag=tag):
+            for moved in store.move(action, which, actor or process_user(), limit=limit, tag=tag):
                 total += moved
                 if progress is not None:
                     progress(total)
@@ -123,6 +125,7 @@ class DeadLetters(FailedEvents[Letter, Id]):
         actor: str | None = None,
         progress: Progress | None = None,
         tag: str | None = None,
+        out_of_order: bool = False,
     ) -> int:
         """Queue dead letters for redelivery, and return the number replayed.
 
@@ -136,9 +139,12 @@ class DeadLetters(FailedEvents[Letter, Id]):
 
         A worker publishes replayed outbox events. By default, they arrive out of order and are marked as replays. With
         ``on_dead_letter="block"``, they arrive in order and unmarked. Consumers pick up their replayed dead letters
-        within a second. They handle them out of order, but never apply an event twice.
+        within a second. They never apply an event twice. If a consumer has applied a later event of the same channel,
+        it declines the replay, unless it has ``on_replay="apply"`` or you pass ``out_of_order=True``.
         """
-        return self._move("replay", which, limit=limit, actor=actor, progress=progress, tag=tag)
+        return self._move(
+            "replay", which, limit=limit, actor=actor, progress=progress, tag=tag, out_of_order=out_of_order
+        )
 
 
 def process_user() -> str:

@@ -37,7 +37,7 @@ def consumer(
     unknown: UnknownPolicy = "ack",
     on_gap: GapPolicy = "apply",
     on_dead_letter: Literal["skip", "block"] = "skip",
-    on_replay: ReplayPolicy = "apply",
+    on_replay: ReplayPolicy = "decline",
     upcast: Callable[[InboundEvent], InboundEvent] | None = None,
     start: Literal["begin", "end"] = "begin",
     using: str | None = None,

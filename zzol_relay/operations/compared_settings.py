@@ -12,6 +12,7 @@ from zzol_relay.base.matched_texts import ALL_TYPES
 from zzol_relay.base.reporting.masking import mask_value
 
 if TYPE_CHECKING:
+    from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
     from zzol_relay.consumers.consumer import Consumer
 
 
@@ -68,6 +69,16 @@ def reported_settings(
         for name in MUST_AGREE[Scope.SAME_CONSUMER]:
             values[f"consumers.{consumer.name}.{name}"] = _option(consumer, name, overridden)
     return {key: _for_json(value) for key, value in values.items() if value is not None}
+
+
+def consumers_that_apply_replays(heartbeats: Iterable[Heartbeat]) -> set[str]:
+    """Return the consumers that have ``on_replay="apply"`` in every one of these processes that runs them."""
+    policies = {
+        (name, heartbeat.settings.get(f"consumers.{name}.on_replay"))
+        for heartbeat in heartbeats
+        for name in heartbeat.declared.consumers
+    }
+    return {name for name, _ in policies} - {name for name, policy in policies if policy != "apply"}
 
 
 def _option(consumer: Consumer, name: str, settings: Settings) -> Any:

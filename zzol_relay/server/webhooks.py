@@ -23,6 +23,7 @@ class ServedWebhook(msgspec.Struct, frozen=True, kw_only=True):
     types: tuple[str, ...] | None = None
     timeout: Timeout = 10.0
     on_dead_letter: Literal["skip", "block"] = "skip"
+    on_replay: Literal["apply", "decline"] = "decline"
     start: Literal["begin", "end"] = "begin"
 
 

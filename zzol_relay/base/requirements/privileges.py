@@ -107,7 +107,7 @@ NEEDS: dict[Role, Needs] = {
             "outbox_channel": _READ,
             "inbox_event": {"SELECT": (), "INSERT": (), "UPDATE": ("outcome", "processed_at")},
             "inbox_checkpoint": _READ,
-            "inbox_dead_letter": {"SELECT": (), "UPDATE": ("status", "replays", "updated_at")},
+            "inbox_dead_letter": {"SELECT": (), "UPDATE": ("status", "replays", "updated_at", "out_of_order_replay")},
             "outbox_stream": _READ,
             "outbox_scheduled": {"SELECT": (), "UPDATE": ("due_at", "ended_at")},
             "outbox_undone": {"SELECT": (), "UPDATE": ("status", "updated_at")},

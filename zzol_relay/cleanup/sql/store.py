@@ -249,6 +249,8 @@ class CleanupStore:
     def delete_checkpoints(self) -> Iterator[int]:
         """Delete checkpoints that haven't changed for ``checkpoint_retention``.
 
+        A channel with an open dead letter keeps its checkpoint, which tells whether a later event has been applied.
+
         A consumer's start position is a checkpoint that never changes, but it must be kept for as long as a repair
         could resend earlier events. For that reason, start positions are deleted only if ``sweep_outbox`` has finished.
         """
@@ -259,7 +261,12 @@ class CleanupStore:
         # Wait twice as long as the outbox keeps a row, because a repair resets the row's age.
         earlier_events_are_gone = t.c.updated_at <= _before(self._db.now(), 2 * hold)
         is_needless = ~is_a_start | earlier_events_are_gone if self._has_swept_outbox else ~is_a_start
-        is_old = is_inactive & is_needless
+        d = self._db.tables.inbox_dead_letter.c
+        of_channel = (d.consumer == t.c.consumer, d.channel == t.c.channel)
+        has_open_letter = (
+            select(d.id).where(*of_channel, d.status.in_(("DEAD_LETTER", "PENDING"))).correlate(t).exists()
+        )
+        is_old = is_inactive & is_needless & ~has_open_letter
         yield from self._batches(OldRows(t, "updated", is_old), self._delete_page)
 
     def _batches(self, old: OldRows, delete_page: Callable[[OldRows, Select[Any]], _Page]) -> Iterator[int]:

@@ -21,18 +21,4 @@ When a handler fails:
 If a handler keeps crashing its process, each takeover counts as a delivery. After a few deliveries,
 ``CrashIsolation.exclusive`` runs the entry separately from other suspected entries. Once its attempts are exhausted,
 ``FailurePolicy.give_up`` turns it into a dead letter.
-
-Rarely, ``on_replay="decline"`` applies a replay although a newer event succeeded. The consumer stores each channel's
-last handled sequence number, but a replayed or republished event that skips ahead doesn't update that number. To find
-out about such events, the consumer runs a limited search of the outbox and of the dead letters that it has finished
-replaying. Suppose you replay event 60 after event 200 was applied in this way. The search can miss event 200, so that
-event 60 is applied, in these cases:
-
-- Event 200 was sent by ``zzol-relay republish``, or was replayed after it had failed to publish. The search covers only
-  the channel's next 50 events in the outbox (61 to 110). It also misses a closer event if the cleanup has deleted it.
-- Event 200 was one of this consumer's dead letters, but you replayed it more than ``retention`` ago, and the cleanup
-  has deleted it.
-- Event 200 became a dead letter before event 60 did, and you've already replayed 50 or more events that failed between
-  the two. The search looks back through only 50 of them. For example, events fail in the order 200, 1–50, 60, and you
-  replay 1–50, then 200, then 60.
 """

@@ -34,7 +34,12 @@ from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch,
 from zzol_relay.consumers.sql.dead_letter_queue import Replay
 from zzol_relay.consumers.sql.inbox import LaneHeldError
 from zzol_relay.consumers.timeouts import HandlerTimeoutError
-from zzol_relay.consumers.transactions.transaction import GivingUpError, Transaction, entry_from_dead_letter
+from zzol_relay.consumers.transactions.transaction import (
+    GivingUpError,
+    OvertakenError,
+    Transaction,
+    entry_from_dead_letter,
+)
 
 _log = get_logger("zzol_relay.consumer")
 
@@ -93,6 +98,8 @@ class FailurePolicy:
         - ``is_rolled_back``: the whole transaction failed, not just the handler.
         """
         (received,) = batch.entries
+        if isinstance(error, OvertakenError):
+            return await self._decline(batch, error)
         if isinstance(error, GivingUpError):
             return await self.give_up(batch)
         if postponed := await self._postpone(batch, error, has_begun=has_begun, is_rolled_back=is_rolled_back):
@@ -280,6 +287,15 @@ class FailurePolicy:
         second = f"; then on_give_up failed: {self._recorder.text(received, error)}"
         room_for_first = max(MAX_ERROR // 2, MAX_ERROR - len(second))
         return await self._dead_letter(batch, (stored[:room_for_first] + second)[:MAX_ERROR])
+
+    async def _decline(self, batch: LaneBatch, error: OvertakenError) -> LaneResult:
+        result = await self._dead_letter(batch, str(error))
+        if result.failure_kind is FailureKind.DEAD:
+            result.counts["declined"] += 1
+            self._failures.add(self._consumer.name, "declined: ", dead=1)
+            log_fields = {"consumer": self._consumer.name, **self._recorder.event_fields(batch.entries[0])}
+            _log.warning("an event arrived after later ones of its channel, and is a dead letter", extra=log_fields)
+        return result
 
     async def _dead_letter(self, batch: LaneBatch, text: str) -> LaneResult:
         return await self._store_outcome(batch, lambda transaction: transaction.dead_letter(batch, text))

@@ -12,19 +12,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgspec
-from sqlalchemy import (
-    ColumnElement,
-    Connection,
-    Exists,
-    FromClause,
-    Row,
-    Select,
-    bindparam,
-    exists,
-    func,
-    select,
-    update,
-)
+from sqlalchemy import Connection, Row, Select, bindparam, func, select, update
 from sqlalchemy.exc import IntegrityError
 
 from zzol_relay.base.database.connections.binary_values import bytes_safe
@@ -38,11 +26,6 @@ from zzol_relay.consumers.sql.error_text import storable
 _PAGE_ROWS = 200
 _LATEST_ACTIONS = 20
 """How many audit log IDs to compare. The highest isn't enough, because a row with a lower ID may commit later."""
-_MAX_NEIGHBOURS = 50
-"""The row limit for ``has_newer_done`` searches that no index can answer.
-
-Without it, replaying a long channel would take quadratic time.
-"""
 
 
 class Replay(NamedTuple):
@@ -58,6 +41,8 @@ class Replay(NamedTuple):
     fields: Mapping[str, bytes]
     deliveries: int
     replays: int
+    out_of_order: bool = False
+    """Whether the operator has allowed this replay to run after later events of its channel."""
 
 
 class PendingReplay(NamedTuple):
@@ -100,43 +85,22 @@ class _ReplayStatements:
         oldest = by_index("channel", o.id).where(o.channel == channel, o.status == "PENDING").order_by(o.id).limit(1)
         # PyMySQL decodes each column in Python, so fetching a single JSON column is faster.
         about = func.json_array(
-            c.id, c.stream_key, c.entry_id, func.hex(c.event_id), c.sequence, c.deliveries, c.replays
+            c.id,
+            c.stream_key,
+            c.entry_id,
+            func.hex(c.event_id),
+            c.sequence,
+            c.deliveries,
+            c.replays,
+            c.out_of_order_replay,
         )
         lock = select(about, c.fields).where(c.status == "PENDING").with_for_update(skip_locked=True)
         self.lock = lock.where(c.id == bindparam("row"))
         self.lock_oldest = lock.where(c.id == oldest.scalar_subquery())
 
-        done = by_index("channel", o.sequence, o.event_id).where(o.channel == bindparam("channel"), o.status == "DONE")
-        later = done.where(o.id > bindparam("row"), _is_newer(tables, other))
-        earlier = done.where(o.id < bindparam("row")).order_by(o.id.desc()).limit(_MAX_NEIGHBOURS).subquery()
-        came_out_of_order = exists().where(_is_newer(tables, earlier))
-        self.has_newer_done = select(later.exists() | came_out_of_order | _has_applied_successor(tables))
-
         # Match the replay count too, because an operator may have replayed the dead letter again since we read it.
         is_same_replay = (c.id == bindparam("row"), c.status == "PENDING", c.replays == bindparam("replay"))
         self.end_replay = update(table).where(*is_same_replay).values(updated_at=utc_now())
-
-
-def _outcome(tables: Tables, events: FromClause) -> ColumnElement[str]:
-    inbox = tables.inbox.c
-    of_event = (inbox.consumer == bindparam("consumer"), inbox.event_id == events.c.event_id)
-    return select(inbox.outcome).where(*of_event).scalar_subquery()
-
-
-def _is_newer(tables: Tables, done: FromClause) -> ColumnElement[bool]:
-    # Exclude replays that were discarded while waiting, since they also have the status DONE.
-    return (done.c.sequence > bindparam("sequence")) & (func.coalesce(_outcome(tables, done), "") != "discarded")
-
-
-def _has_applied_successor(tables: Tables) -> Exists:
-    """Build a condition that is true if the consumer has applied one of the channel's next outbox events.
-
-    This can happen when a later event was republished, for example.
-    """
-    outbox = tables.outbox.c
-    is_later = (outbox.channel == bindparam("channel"), outbox.sequence > bindparam("sequence"))
-    later = select(outbox.event_id).where(*is_later).order_by(outbox.sequence).limit(_MAX_NEIGHBOURS).subquery()
-    return exists().select_from(later).where(_outcome(tables, later) == "applied")
 
 
 class DeadLetterQueue:
@@ -221,7 +185,7 @@ class DeadLetterQueue:
         row = connection.execute(statement, {"consumer": consumer, "row": pending.id}).one_or_none()
         if row is None:
             return None
-        id_, stream_key, entry_id, event_id, sequence, deliveries, replays = msgspec.json.decode(row[0])
+        id_, stream_key, entry_id, event_id, sequence, deliveries, replays, out_of_order = msgspec.json.decode(row[0])
         return Replay(
             id=id_,
             consumer=consumer,
@@ -233,17 +197,8 @@ class DeadLetterQueue:
             fields=msgspec.msgpack.decode(bytes(row.fields), type=dict[str, bytes]),
             deliveries=deliveries,
             replays=replays,
+            out_of_order=out_of_order == replays,
         )
-
-    def has_newer_done(self, connection: Connection, dead: Replay) -> bool:
-        """Return whether a later event in this channel has already been replayed or applied.
-
-        Part of the search is limited to nearby rows (see ``_MAX_NEIGHBOURS``). The caller must hold the channel's lock.
-        """
-        if dead.sequence is None:
-            return False
-        values = {"consumer": dead.consumer, "channel": dead.channel, "row": dead.id, "sequence": dead.sequence}
-        return bool(connection.scalar(self._statements.has_newer_done, values))
 
     def open_replays(self, consumer: str, limit: int) -> list[int]:
         """Return the IDs of replayed dead letters that are waiting for the consumer or being handled."""

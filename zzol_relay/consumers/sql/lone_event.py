@@ -1,8 +1,8 @@
 """The fast path for a transaction with a single event.
 
 One statement replaces the three that check for lost commits, lock the checkpoint and read the inbox. It locks and
-stamps the checkpoint only if the event is next in its channel, isn't in the inbox, and no data was lost. It returns no
-rows, so in every other case the caller falls back to the three statements.
+stamps the checkpoint only if the event is next in its channel, isn't in the inbox, wasn't overtaken, and no data was
+lost. It returns no rows, so in every other case the caller falls back to the three statements.
 
 - The statement doesn't advance the checkpoint, because a handler may commit and then fail.
 - It reads the inbox through a join with the checkpoint. That makes it a locking read, which happens after the
@@ -57,8 +57,9 @@ def lock_if_next(
     else:
         is_next = Sql(
             f"LEFT JOIN {inbox} AS done ON done.consumer = held.consumer AND done.event_id = %s"
-            " WHERE held.consumer = %s AND held.channel = %s AND held.last_sequence = %s AND done.event_id IS NULL",
-            (event_id.bytes, consumer, lane, sequence - 1),
+            " WHERE held.consumer = %s AND held.channel = %s AND held.last_sequence = %s AND done.event_id IS NULL"
+            " AND COALESCE(held.last_applied, 0) < %s",
+            (event_id.bytes, consumer, lane, sequence - 1, sequence),
         )
     statement = (
         f"INSERT INTO {checkpoint} (consumer, channel, last_sequence, updated_at)"  # noqa: S608

@@ -22,12 +22,13 @@ from zzol_relay.consumers.transactions.sequence_check import (
     Decision,
     checkpoint_after_ignored,
     decide,
+    declines,
     has_gap,
     must_wait,
     next_checkpoint,
 )
 
-OUTCOMES = {Decision.APPLY: "applied", Decision.STALE: "stale", Decision.DECLINED: "declined"}
+OUTCOMES = {Decision.APPLY: "applied", Decision.STALE: "stale"}
 """The outcome stored in the inbox for each decision. Other decisions don't create an inbox row."""
 
 
@@ -42,13 +43,14 @@ class Arrival(NamedTuple):
 class Step(NamedTuple):
     """The decision for one event.
 
-    ``event`` is the object to pass to the handler, and ``checkpoint`` is the lane's checkpoint after this step.
+    ``event`` is the object to pass to the handler. ``checkpoint`` and ``applied`` are the lane's after this step.
     """
 
     received: Received
     event: InboundEvent
     decision: Decision
     checkpoint: int
+    applied: int
 
 
 def plan(
@@ -58,18 +60,22 @@ def plan(
     if consumer.on_gap == "wait" and len(arrivals) > 1:
         arrivals = _in_sequence(arrivals)
     checkpoint = progress.last
+    applied = progress.applied
     # Track the planned outcomes, because the same event may appear twice in one batch.
     planned: dict[uuid.UUID, str] = {}
     for arrival in arrivals:
         if consumer.knows(arrival.event):
             event_id = id_of(arrival.event)
             outcome = planned.get(event_id) or progress.outcomes.get(event_id)
-            step = _step_of_known(consumer, safeguards, arrival, progress, checkpoint, outcome)
+            step = _step_of_known(
+                consumer, safeguards, arrival, progress, outcome, checkpoint=checkpoint, applied=applied
+            )
             if step.decision in OUTCOMES:
                 planned[event_id] = OUTCOMES[step.decision]
         else:
-            step = _step_of_ignored(consumer, arrival, progress, checkpoint)
+            step = _step_of_ignored(consumer, arrival, progress, checkpoint, applied)
         checkpoint = step.checkpoint
+        applied = step.applied
         yield step
 
 
@@ -122,12 +128,18 @@ def _step_of_known(
     safeguards: ConsumerSafeguards,
     arrival: Arrival,
     progress: LaneProgress,
-    checkpoint: int,
     outcome: str | None,
+    *,
+    checkpoint: int,
+    applied: int,
 ) -> Step:
     received, sent, gap_timed_out = arrival
     sequence = sent.sequence
-    event, checkpoint = safeguards.adjust_for_data_loss(received, sent, outcome, checkpoint)
+    event, adjusted = safeguards.adjust_for_data_loss(received, sent, outcome, checkpoint)
+    if adjusted < checkpoint:
+        # The events above the new checkpoint were undone, so they overtake nothing.
+        applied = min(applied, adjusted)
+    checkpoint = adjusted
     previous = _previous_of(received, event, checkpoint)
     decision = decide(
         sequence,
@@ -136,20 +148,23 @@ def _step_of_known(
         consumer.on_gap,
         gap_timed_out=gap_timed_out,
         replayed=event.replayed,
-        on_replay=consumer.on_replay,
+        is_declined=declines(consumer.on_replay, sequence, applied),
     )
     if decision is Decision.DUPLICATE:
         checkpoint = checkpoint_after_duplicate(consumer, received, event, checkpoint, outcome)
-    elif progress.blocks(sequence):
+    elif decision is not Decision.DECLINED and progress.blocks(sequence):
         decision = Decision.BLOCKED
     elif decision is Decision.APPLY:
         if has_gap(sequence, checkpoint, previous=previous):
             event = dataclasses.replace(event, gap=True)
         checkpoint = next_checkpoint(checkpoint, sequence, previous=previous, replayed=event.replayed)
-    return Step(received, event, decision, checkpoint)
+        applied = max(applied, sequence or 0)
+    return Step(received, event, decision, checkpoint, applied)
 
 
-def _step_of_ignored(consumer: Consumer, arrival: Arrival, progress: LaneProgress, checkpoint: int) -> Step:
+def _step_of_ignored(
+    consumer: Consumer, arrival: Arrival, progress: LaneProgress, checkpoint: int, applied: int
+) -> Step:
     """Plan an ignored event.
 
     It needs no inbox row, but still takes its place in the sequence. Otherwise the next event would see a gap.
@@ -157,9 +172,9 @@ def _step_of_ignored(consumer: Consumer, arrival: Arrival, progress: LaneProgres
     received, event, gap_timed_out = arrival
     assert event.sequence is not None
     if progress.blocks(event.sequence):
-        return Step(received, event, Decision.BLOCKED, checkpoint)
+        return Step(received, event, Decision.BLOCKED, checkpoint, applied)
     if must_wait(event.sequence, checkpoint, consumer.on_gap, gap_timed_out=gap_timed_out):
-        return Step(received, event, Decision.WAIT, checkpoint)
+        return Step(received, event, Decision.WAIT, checkpoint, applied)
     previous = _previous_of(received, event, checkpoint)
     checkpoint = checkpoint_after_ignored(checkpoint, event.sequence, previous=previous, gap_timed_out=gap_timed_out)
-    return Step(received, event, Decision.IGNORED, checkpoint)
+    return Step(received, event, Decision.IGNORED, checkpoint, applied)

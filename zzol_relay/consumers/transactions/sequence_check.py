@@ -13,10 +13,14 @@ GapPolicy = Literal["apply", "wait"]
 """
 
 ReplayPolicy = Literal["apply", "decline"]
-"""What to do with a replayed event if later events of its channel were handled already."""
+"""What to do with a late event after the handler has applied a later event of its channel.
+
+- ``decline``: keep the event as a dead letter, because it could overwrite newer data.
+- ``apply``: handle it anyway.
+"""
 
 _WITHOUT_EFFECT = ("stale", "dead", "declined")
-"""Inbox outcomes of events that the handler has not applied, so a replay may still apply them."""
+"""Inbox outcomes that allow a replay, because the event had no effect. Only earlier releases stored ``declined``."""
 
 
 class Decision(StrEnum):
@@ -28,7 +32,7 @@ class Decision(StrEnum):
     STALE = "stale"
     """The event is skipped because a later event in its channel has already been handled."""
     DECLINED = "declined"
-    """The event is a stale replay, and the consumer declared ``on_replay="decline"``."""
+    """The event must become a dead letter, because a later event in its channel has been applied."""
     WAIT = "wait"
     """An earlier event is missing and may still come."""
     BLOCKED = "blocked"
@@ -45,7 +49,7 @@ def decide(
     *,
     gap_timed_out: bool = False,
     replayed: bool = False,
-    on_replay: ReplayPolicy = "apply",
+    is_declined: bool = False,
 ) -> Decision:
     """Decide what to do with one event in a channel.
 
@@ -53,20 +57,24 @@ def decide(
     - ``checkpoint``: the last sequence number handled in the channel, or 0 if there is none.
     - ``outcome``: the outcome already stored in the inbox for this event, if any.
     - ``gap_timed_out``: whether the event's wait for missing predecessors has timed out.
+    - ``is_declined``: the result of ``declines``.
     """
     if is_done(outcome, replayed):
         return Decision.DUPLICATE
     if sequence is None:
         return Decision.APPLY
-    if sequence <= checkpoint:
-        if not replayed:
-            return Decision.STALE
-        if on_replay == "decline":
-            return Decision.DECLINED
-        return Decision.APPLY
+    if sequence <= checkpoint and not replayed:
+        return Decision.STALE
+    if is_declined:
+        return Decision.DUPLICATE if outcome == "dead" else Decision.DECLINED
     if must_wait(sequence, checkpoint, on_gap, gap_timed_out=gap_timed_out):
         return Decision.WAIT
     return Decision.APPLY
+
+
+def declines(on_replay: ReplayPolicy, sequence: int | None, last_applied: int) -> bool:
+    """Return whether the consumer refuses the event because it has applied a later one in the same channel."""
+    return on_replay == "decline" and sequence is not None and sequence < last_applied
 
 
 def must_wait(sequence: int, checkpoint: int, on_gap: GapPolicy, *, gap_timed_out: bool) -> bool:

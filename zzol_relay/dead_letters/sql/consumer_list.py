@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
 import msgspec
-from sqlalchemy import Row, select
+from sqlalchemy import Connection, Row, func, select
+from sqlalchemy.exc import DBAPIError
 
+from zzol_relay.base.batches import batched
 from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.database.connections.errors import is_denied
+from zzol_relay.base.database.last_applied import is_overtaken
 from zzol_relay.base.database.row_status import Status
+from zzol_relay.base.errors import DeadLetterError
 from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
 from zzol_relay.consumers.sql.dead_letter_queue import to_dead_letter
 from zzol_relay.dead_letters.filters import DeadLetterFilter
@@ -33,6 +39,7 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
             index="status",
         )
         super().__init__(database, settings, schema, audit_prefix="consumer-")
+        self._settings = settings
 
     def consumers(self, *, limit: int) -> list[str]:
         """Return the sorted names of the consumers that have dead letters."""
@@ -72,6 +79,28 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
                 found[number] = msgspec.msgpack.decode(fields, type=dict[str, bytes])["data"]
         return found
 
+    def count_overtaken(
+        self,
+        which: Sequence[int] | DeadLetterFilter,
+        *,
+        except_for: Collection[str] = (),
+        scan_limit: int | None = None,
+    ) -> int:
+        """Count the selected dead letters whose consumer has applied a later event of the same channel.
+
+        ``except_for`` names consumers to leave out. ``scan_limit`` restricts a filter to the oldest rows.
+        """
+        conditions = (is_overtaken(self._db.tables), self._t.c.consumer.not_in(except_for))
+        if isinstance(which, DeadLetterFilter):
+            parts = [self._matches_within(which, "oldest", scan_limit)[0]]
+        else:
+            parts = [select(self._t.c.id).where(self._has_id(ids), self._is_listed) for ids in batched(which, BATCH)]
+        counts = (part.with_only_columns(func.count()).where(*conditions) for part in parts)
+        return sum(self._db.read("dead_letters", count)[0][0] for count in counts)
+
+    def out_of_order(self) -> ConsumerDeadLetterStore:
+        return _OutOfOrderReplays(self._db, self._settings)
+
     def _batches(self, action: Action, ids: Sequence[int]) -> Iterable[Sequence[int]]:
         # A consumer starts on each batch as soon as it commits. Sort the IDs so that a later batch never contains an
         # older dead letter from the same channel.
@@ -90,3 +119,34 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
 
     def _letter(self, row: Row[Any], payload: bool) -> ConsumerDeadLetter:
         return to_dead_letter(row, payload=payload)
+
+
+class _OutOfOrderReplays(ConsumerDeadLetterStore):
+    """Stores the operator's permission with each replay. It names the replay's number, so it covers no later replay."""
+
+    def _move(
+        self,
+        action: Action,
+        ids: Sequence[int],
+        letters: Sequence[Any],
+        actor: str,
+        detail: Mapping[str, Any],
+        failed_before: Any = None,
+    ) -> int:
+        return super()._move(action, ids, letters, actor, {**detail, "out_of_order": True}, failed_before)
+
+    def _change(
+        self, connection: Connection, action: Action, letters: Sequence[Any], failed_before: Any
+    ) -> Sequence[Any]:
+        changed = super()._change(connection, action, letters, failed_before)
+        c = self._t.c
+        allow = update_by_key(self._t).where(c.id.in_(self._ids(changed))).values(out_of_order_replay=c.replays)
+        try:
+            connection.execute(allow)
+        except DBAPIError as error:
+            if is_denied(error):
+                raise DeadLetterError(
+                    f"to replay out of order, grant UPDATE (out_of_order_replay) on {self._t.name} to this user"
+                ) from None
+            raise
+        return changed

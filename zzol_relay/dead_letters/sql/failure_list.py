@@ -555,6 +555,10 @@ class FailureList(Generic[Letter, Id]):
             left -= len(letters)
             position = page.next
 
+    def out_of_order(self) -> FailureList[Letter, Id]:
+        """Return this list, with a ``replay`` that consumers apply even after later events of the same channel."""
+        raise ConfigurationError("only consumer dead letters can be replayed out of order")
+
     def _batches(self, action: Action, ids: Sequence[Id]) -> Iterable[Sequence[Id]]:
         return batched(ids, BATCH)
 

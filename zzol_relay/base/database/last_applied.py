@@ -1,0 +1,27 @@
+"""Tell whether a consumer has applied a later event of a channel, so that an older one could overwrite newer data."""
+
+from __future__ import annotations
+
+from sqlalchemy import ColumnElement, Table, case, func, select
+
+from zzol_relay.base.database.tables import Tables
+
+
+def last_applied(checkpoint: Table) -> ColumnElement[int]:
+    """Build the expression for the highest sequence number that was applied in a checkpoint's channel, or 0.
+
+    Release 1.11 moves only ``last_sequence``, and doesn't say which of those events it has applied. If it has moved the
+    checkpoint since ``last_applied`` was stored, everything up to the checkpoint counts as applied.
+    """
+    c = checkpoint.c
+    stored = func.coalesce(c.last_applied, 0)
+    return case((c.applied_as_of == c.last_sequence, stored), (stored > c.last_sequence, stored), else_=c.last_sequence)
+
+
+def is_overtaken(tables: Tables) -> ColumnElement[bool]:
+    """Build a condition for the dead letters whose consumer has applied a later event of the same channel."""
+    letters = tables.inbox_dead_letter
+    c = tables.checkpoint.c
+    of_channel = (c.consumer == letters.c.consumer, c.channel == letters.c.channel)
+    applied = select(last_applied(tables.checkpoint)).where(*of_channel).correlate(letters).scalar_subquery()
+    return letters.c.sequence < applied
