@@ -8,6 +8,7 @@ from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 from decimal import Decimal
+from enum import Enum
 from typing import Annotated, Any, Literal, NamedTuple
 
 import orjson
@@ -206,6 +207,8 @@ def test_inside_a_dict(annotation, value, expected):
     [
         (Any, lambda value: value),
         (Any, lambda value: {"a": [value]}),
+        (Any, lambda value: Enum("Preset", {"FIRST": value}).FIRST),
+        (Any, lambda value: [Enum("Preset", {"FIRST": (1, value)}).FIRST]),
         (dict, lambda value: value),
         (list, lambda value: [value]),
         (SerializeAsAny[BaseModel], lambda value: value),
@@ -217,6 +220,32 @@ def test_an_object_without_a_declared_class_is_refused(annotation, wrap, value):
     for data in ({"inner": wrap(value)}, row(inner=wrap(value)), model.model_construct(inner=wrap(value))):
         with pytest.raises(InvalidEventError):
             sender(model)(data)
+
+
+class Player(User, frozen=True):
+    password_hash: str = Field(SECRET, exclude=True)
+
+
+@pytest.mark.parametrize("key", [Player(name="ann"), (1, Player(name="ann"))])
+@pytest.mark.parametrize("annotation", [Any, dict, dict[Any, int]])
+def test_an_object_as_a_key_is_refused(annotation, key):
+    """Pydantic would write the key's ``str()``, which shows even excluded fields."""
+    model = create_model("Outer", scores=annotation)
+    for data in ({"scores": {key: 3}}, model(scores={key: 3})):
+        with pytest.raises(InvalidEventError, match="declares no model"):
+            sender(model)(data)
+
+
+def test_an_enum_of_models_is_refused_beside_a_value_that_fits_only_as_json():
+    model = create_model("Outer", id=str, inner=Any)
+    with pytest.raises(InvalidEventError):
+        sender(model)({"id": uuid.uuid4(), "inner": Enum("Preset", {"FIRST": ANN}).FIRST})
+
+
+def test_enums_and_keys_with_plain_values_are_sent():
+    preset = Enum("Preset", {"SMALL": (2, 3), "RED": "red"})
+    model = create_model("Outer", inner=Any)
+    assert sent(model, {"inner": {preset.RED: preset.SMALL, 7: 1}}) == {"inner": {"red": [2, 3], "7": 1}}
 
 
 @pytest.mark.parametrize("value", [AS_DICT, UserRow(name="ann"), ANN])

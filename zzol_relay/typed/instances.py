@@ -11,6 +11,7 @@ import functools
 import operator
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
+from enum import Enum
 from typing import TYPE_CHECKING, Any
 
 from zzol_relay.base.events.pydantic_models import is_model
@@ -86,6 +87,7 @@ class Conversion:
 
     def has_undeclared_object(self, value: Any) -> bool:
         """Return whether ``as_input`` has left an object in place because no class is declared for it."""
+        value = value.value if isinstance(value, Enum) else value
         if isinstance(value, (Mapping, *_COLLECTIONS)):
             return any(map(self.has_undeclared_object, value.values() if isinstance(value, Mapping) else value))
         return is_object(value) and type(value) not in self._declared_classes
@@ -104,6 +106,8 @@ class Conversion:
             return self._instance(record, value)
         if is_object(value):
             return self._object(shape, value)
+        if shape.is_any and isinstance(value, Enum):
+            return value if (inner := self.narrowed(shape, value.value)) is value.value else inner
         is_mapping = isinstance(value, Mapping)
         if is_mapping and (shape.takes_any_keys or shape.typed_dicts):
             return self._mapping(shape, value)
@@ -138,7 +142,7 @@ class Conversion:
         # After validation, a TypedDict has its fields under their names, and not under their aliases.
         fields = {name: each.nested.get(name) for each in shape.typed_dicts for name in each.fields}
         result = {
-            key: self.narrowed(fields.get(key) or others, each)
+            self.narrowed(shape.keys, key): self.narrowed(fields.get(key) or others, each)
             for key, each in value.items()
             if keeps_all or key in fields
         }
@@ -155,8 +159,7 @@ class Conversion:
                 field = getattr(value, name, None)
                 if (narrowed := self.narrowed(shape, field)) is not field:
                     changes[name] = narrowed
-        extras = getattr(value, "model_extra", None) if record.allows_extra else None
-        if extras:
+        if record.allows_extra and (extras := getattr(value, "model_extra", None)):
             narrowed = {key: self.narrowed(record.extras, each) for key, each in extras.items()}
             changes |= {key: each for key, each in narrowed.items() if each is not extras[key]}
         if changes or not is_exact:

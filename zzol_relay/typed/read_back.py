@@ -25,7 +25,8 @@ def changed_field(first: Dump, second: Dump, where: str) -> str | None:
         return None
     record = own_record(first.source.__class__)
     if record is not None and record.is_root:
-        return changed_field(_root(first), _root(second), where)
+        first, second = (Dump(each.json, getattr(each.source, "root", None)) for each in (first, second))
+        return changed_field(first, second, where)
     if isinstance(first.source, set | frozenset):
         return None if _unordered(first.json) == _unordered(second.json) else where
     if type(first.json) is not type(second.json) or not isinstance(first.json, dict | list):
@@ -39,16 +40,11 @@ def changed_field(first: Dump, second: Dump, where: str) -> str | None:
             if changed := changed_field(_field(first, key, names), _field(second, key, names), field):
                 return changed
         return None
-    firsts = _children(first)
-    seconds = _children(second)
+    firsts, seconds = _children(first), _children(second)
     if firsts.keys() != seconds.keys():
         return where
     changes = (changed_field(each, seconds[key], where) for key, each in firsts.items())
     return next(filter(None, changes), None)
-
-
-def _root(dump: Dump) -> Dump:
-    return Dump(dump.json, getattr(dump.source, "root", None))
 
 
 def _field(dump: Dump, key: str, names: Mapping[str, str]) -> Dump:

@@ -125,15 +125,14 @@ class Shape:
                 return False
             if shape not in seen:
                 seen.add(shape)
-                pending += [shape.items, shape.values]
+                pending += [shape.items, shape.keys, shape.values]
         return True
 
     @cached_property
     def of_input(self) -> Shape:
         """This shape before validation, when a ``RootModel`` may still be given as its bare value."""
         roots = [each.node["schema"] for each in self.records if each.is_root]
-        unwrapped = self._shapes.of(self.forms + roots)
-        return self if unwrapped is self else unwrapped.of_input
+        return self if (unwrapped := self._shapes.of(self.forms + roots)) is self else unwrapped.of_input
 
     @cached_property
     def items(self) -> Shape:
@@ -143,6 +142,10 @@ class Shape:
         if not self.is_positional:
             return self.items
         return self._child(items[min(index, len(items) - 1)] for items in self.arrays)
+
+    @cached_property
+    def keys(self) -> Shape:
+        return self._child(each.get("keys_schema", _ANY) for each in self._mappings)
 
     @cached_property
     def values(self) -> Shape:
