@@ -6,7 +6,7 @@ import time
 import pytest
 
 from tests.support.hub import add, serving
-from tests.support.outbox import KEY, column, let_time_pass, record
+from tests.support.outbox import KEY, column, execute, record
 from tests.support.overload import ROOMY, flooded
 from tests.support.streams import statuses
 from tests.support.waiting import until, wait_until
@@ -114,20 +114,17 @@ def test_ConsumerDeadLetters(start, stop, prometheus, runbook, engine):
     prometheus.expect(after=6)
 
 
-def test_ConsumerLostEntries(start, stop, prometheus, runbook, engine, redis_client):
+def test_ConsumerLostEntries(start, stop, prometheus, engine, redis_client):
     app = start("app", CONSUMED, Handler(broken=True), max_attempts=1000)
-    (event,) = record(app, engine)
+    record(app, engine)
     app.facts.wait_for(ConsumerFailed)
     wait_until(lambda: statuses(engine) == {"PUBLISHED": 1})
     stop(app)
-    let_time_pass(engine, redis_client, 660)
     redis_client.xtrim(KEY, maxlen=0, approximate=False)
-    handler = Handler()
-    start("repaired", CONSUMED, handler)
+    execute(engine, "DELETE FROM zzol_outbox_event")
+    start("repaired", CONSUMED, Handler())
     wait_until(lambda: prometheus.highest("consumer_entries") == 1)
     prometheus.expect("ConsumerLostEntries", after=1)
-    runbook.run()
-    wait_until(lambda: handler.handled == [event.event_id])
     prometheus.expect(after=11)
 
 

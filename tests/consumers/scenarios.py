@@ -51,6 +51,8 @@ class Scenario:
     on_replay: str = "decline"
     out_of_order: bool = False
     """Whether the operator's replay also applies the dead letters that later events have overtaken."""
+    trimmed: int = 0
+    """If not 0, the consumer has run before, and this many events are trimmed from Redis while it is stopped."""
 
 
 def draw(seed: int) -> Scenario:
@@ -63,7 +65,7 @@ def draw(seed: int) -> Scenario:
     on_dead_letter = rng.choice(["skip", "block"])
     # If direct events overtake an event that waits at a gap, timing decides which of them a dead letter blocks.
     may_have_gaps = not ("mixed" in kinds and on_gap == "wait" and on_dead_letter == "block")
-    return Scenario(
+    scenario = Scenario(
         shards=rng.choice([1, 2, 3, 4, 5, 10]),
         processes=rng.choice([1, 2]),
         options={
@@ -90,6 +92,13 @@ def draw(seed: int) -> Scenario:
         on_replay=rng.choice(["decline", "decline", "apply"]),
         out_of_order=rng.random() < 0.5,
     )
+    return _with_trimming(scenario, rng.choice([20, backlog // 2, backlog])) if rng.random() < 0.4 else scenario
+
+
+def _with_trimming(scenario: Scenario, trimmed: int) -> Scenario:
+    """Only the direct events are lost, because the consumer fetches the recorded ones from the outbox."""
+    events = [dataclasses.replace(one, is_missing=one.is_direct and one.number < trimmed) for one in scenario.events]
+    return dataclasses.replace(scenario, events=events, trimmed=trimmed)
 
 
 def _draw_leftovers(rng: random.Random, events: int) -> dict[int, str]:

@@ -42,7 +42,7 @@ def test_a_stop_acknowledges_them(holding, redis_client):
 @ON_ONE_DATABASE
 def test_a_process_does_not_take_them_over_from_itself(holding, redis_client):
     def claims():
-        return redis_client.info("commandstats")["cmdstat_xautoclaim"]["calls"]
+        return redis_client.info("commandstats")["cmdstat_xpending"]["calls"]
 
     before = claims()
     wait_until(lambda: claims() >= before + 3)
@@ -80,7 +80,7 @@ def test_an_entry_that_was_not_applied_does_not_wait(holding, redis_client, effe
 )
 async def test_a_redelivery_or_a_frozen_clock_means_no_wait(deliveries, is_frozen, expected, endless_interval):
     group = mock.AsyncMock()
-    acks = acknowledgements.Acknowledgements(group, mock.Mock())
+    acks = acknowledgements.Acknowledgements(group, mock.Mock(), mock.AsyncMock())
     loop = asyncio.get_running_loop()
     now = loop.time()
     with mock.patch.object(loop, "time", (lambda: now) if is_frozen else loop.time):

@@ -27,6 +27,7 @@ from tests.support.outbox import column, execute
 from tests.support.selection import seeds
 from tests.support.waiting import until, wait_until
 from zzol_relay import DeadLetterFilter, RejectedError, RelayError, RetryLater, Stream
+from zzol_relay.testing.publishing import count_unpublished
 
 USUAL_SEEDS = (16, 7, 32, 35, 8894)
 """Between them, these draw every kind of channel and policy. The last fills the buffer from ten shards at once."""
@@ -141,6 +142,12 @@ def delete_missing(client, events):
                 client.xdel(key, entry_id)
 
 
+def trim(client, count):
+    for key in shard_keys(client):
+        kept = sum(int(fields["data"]) >= count for _, fields in client.xrange(key))
+        client.xtrim(key, maxlen=kept, approximate=False)
+
+
 def assert_effects(effects, model, expected):
     """Wait for as many rows as expected, and compare them."""
     total = sum(map(len, expected.values()))
@@ -185,6 +192,11 @@ async def test_the_effects_match_the_model(seed, engine, effects, redis_client, 
 
     async with contextlib.AsyncExitStack() as stack:
         handler = Handler(scenario, stack.enter_context(ThreadPoolExecutor(8)))
+        if scenario.trimmed:
+            earlier = make_shop(stream)
+            earlier.consumer("billing", stream="orders")(write)
+            async with earlier:
+                await until(lambda: len(redis_client.keys("*:group:billing:tally")) == scenario.shards)
         await asyncio.to_thread(play, scenario, handler, make_shop(stream).start(), start, effects, redis_client)
         await until(lambda: all(each.done() for each in handler.leftovers))
     errors = {type(each.exception()) for each in handler.leftovers}
@@ -201,11 +213,15 @@ def play(scenario, handler, producer, start_process, effects, redis_client):
     given_up = sorted(number for channel in model.values() for number in channel.given_up)
 
     send(producer, engine, scenario.events[: scenario.backlog])
-    delete_missing(redis_client, scenario.events)
+    if scenario.trimmed:
+        wait_until(lambda: not count_unpublished(producer))
+        trim(redis_client, scenario.trimmed)
+    else:
+        delete_missing(redis_client, scenario.events)
     for _ in range(scenario.processes):
         start_process()
         # The second process joins while the first one is working on the backlog.
-        wait_until(lambda: handler.gaps)
+        wait_until(lambda: handler.gaps or all(sent.is_missing for sent in scenario.events[: scenario.backlog]))
     send(producer, engine, scenario.events[scenario.backlog :])
 
     assert_effects(effects, model, {key: channel.applied for key, channel in model.items()})

@@ -9,6 +9,7 @@ from sqlalchemy import create_engine, event
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
+from tests.consumers.without_database import shard_without_database
 from tests.support.consumers import KEY, ORDERS, add_numbers, pending, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.redis_kinds import ON_EACH
@@ -23,7 +24,7 @@ from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.redis.group import Group
 from zzol_relay.consumers.scheduling.batching import BatchSize, Linger
 from zzol_relay.consumers.scheduling.lanes import Lanes
-from zzol_relay.consumers.shard_reader import ConsumerShard, ShardReader
+from zzol_relay.consumers.shard_reader import ShardReader
 
 LEASE_KEY = f"{KEY}:group:billing:turn"
 MEMBERS = f"{KEY}:group:billing:members"
@@ -50,7 +51,7 @@ async def full_reader(settings):
     group = Group(settings, KEY, "billing")
     lanes = Lanes(capacity=2, depth=2, batch=1)
     context = ConsumerContext(Consumer(name="billing", stream=ORDERS, handler=write), settings, mock.Mock(), lanes)
-    shard = ConsumerShard(0, group, mock.AsyncMock(must_resume=lambda key: False), None)
+    shard = shard_without_database(group)
     flow = mock.Mock(wait_until_free=mock.Mock(side_effect=lambda: asyncio.sleep(0.01)), is_paused=lambda: False)
     backoffs = mock.Mock(resume=mock.AsyncMock(return_value={}))
     reader = ShardReader(context, shard, "us", Linger(0.0, BatchSize(1, shares=False)), flow=flow, backoffs=backoffs)
@@ -88,6 +89,7 @@ def test_a_process_leaves_its_shard_to_another_until_it_can_log_in(
     login = {"password": "outdated"}
     refused = create_engine(engine.url)
     event.listen(refused, "do_connect", lambda dialect, entry, arguments, keywords: keywords.update(login))
+    redis_client.xgroup_create(KEY, "billing", mkstream=True)
     start_consumer(on=refused)
     wait_until(lambda: redis_client.exists(LEASE_KEY))
     (token,) = redis_client.zrange(MEMBERS, 0, -1)

@@ -183,7 +183,7 @@ def test_a_dead_letter_in_the_middle_of_the_statement(sequence, engine, other):
 @pytest.mark.extended
 @pytest.mark.parametrize(("channel", "expected"), [("A", [1, 2, 3]), ("new", [1, 2])])
 def test_a_lost_commit_is_noticed_first(channel, expected, other, start, send, effects, monkeypatch):
-    monkeypatch.setattr(Bookmark, "advance_or_verify", lambda bookmark: asyncio.sleep(0))
+    monkeypatch.setattr(Bookmark, "advance_or_verify", lambda bookmark, limit: asyncio.sleep(0))
     start()
     send("A", 2)
     other.execute(text("DELETE FROM effect WHERE number = 2"))

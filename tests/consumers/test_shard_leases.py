@@ -7,6 +7,7 @@ from unittest import mock
 
 import pytest
 
+from tests.consumers.without_database import shard_without_database
 from tests.support.consumers import KEY, ORDERS, add_numbers, entry_ids, write
 from tests.support.redis_kinds import ON_EACH
 from tests.support.telemetry_recorder import TelemetryRecorder
@@ -18,7 +19,7 @@ from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.redis.group import Group, Received
 from zzol_relay.consumers.scheduling.batching import BatchSize, Linger
 from zzol_relay.consumers.scheduling.lanes import Lanes
-from zzol_relay.consumers.shard_reader import ConsumerShard, ShardReader
+from zzol_relay.consumers.shard_reader import ShardReader
 from zzol_relay.embedded import RedisServer
 from zzol_relay.telemetry import ConsumerBehind
 
@@ -95,12 +96,11 @@ async def test_a_process_that_slept_takes_over_the_entries_of_others_before_it_r
     async def room() -> None:
         await asyncio.sleep(0.01)
 
-    safeguards = mock.AsyncMock(must_resume=lambda key: False)
     linger = Linger(0.0, BatchSize(1, shares=False))
     context = ConsumerContext(consumer, settings, facts, lanes)
     flow = mock.Mock(wait_until_free=room, is_paused=lambda: False)
     backoffs = mock.Mock(resume=mock.AsyncMock(return_value={}))
-    shard = ShardReader(context, ConsumerShard(0, ours, safeguards, None), "us", linger, flow=flow, backoffs=backoffs)
+    shard = ShardReader(context, shard_without_database(ours), "us", linger, flow=flow, backoffs=backoffs)
     keep_name, wait = ours.keep_name, ours.wait
 
     async def sleepy_keep_name(token: str) -> bool:

@@ -394,7 +394,7 @@ def test_a_batch_does_not_push_other_commits_out_of_the_proof(locked, handle_all
 
     monkeypatch.setattr(Bookmark, "committed", note)
     # A saved offset rightly replaces the commits that it covers.
-    monkeypatch.setattr(Bookmark, "advance_or_verify", lambda bookmark: asyncio.sleep(0))
+    monkeypatch.setattr(Bookmark, "advance_or_verify", lambda bookmark, limit: asyncio.sleep(0))
     handle_all("ABCDEFGHIJKLMNO")
     assert (locked[-1], sizes) == ("HIJKLMNO", [1, 2, 3, 4])
 

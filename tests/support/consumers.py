@@ -212,11 +212,13 @@ def group_is_done(client: redis.Redis, group: str = "billing", key: str = KEY) -
 
 
 def wait_until_reading(client: redis.Redis, group: str = "billing", key: str = KEY) -> None:
-    """A consumer reads nothing before it has compared its bookmark with the database."""
-    wait_until(lambda: client.exists(f"{key}:group:{group}:proof"))
+    """A consumer reads nothing before it has checked its bookmark, and looked for entries that Redis lacks."""
+    wait_until(lambda: client.exists(f"{key}:group:{group}:proof", f"{key}:group:{group}:tally") == 2)
 
 
 def pending(client: redis.Redis, group: str = "billing", key: str = KEY) -> list[dict[str, Any]]:
+    # A consumer creates its group a moment after its relay has started.
+    wait_until(lambda: group_info(client, group, key))
     found: Any = client.xpending_range(key, group, "-", "+", 10_000)
     return list(found)
 

@@ -15,6 +15,7 @@ from tests.support.releases import PREVIOUS, check_out
 from tests.support.waiting import wait_until
 from zzol_relay import migrate
 from zzol_relay.app.internals import process_of
+from zzol_relay.consumers.sql.groups import GroupStore
 from zzol_relay.operations.sql.history import HistoryStore
 from zzol_relay.operations.statistics.history import Period, read_history
 from zzol_relay.outbox.recurring.sql.store import RecurringStore
@@ -87,6 +88,29 @@ def test_deleted_entries_are_reported(samples, engine, make_relay, redis_client)
     add_entry(redis_client, "A", 1)
     relay.start()
     wait_until(lambda: "deleted:billing" in [finding.name for finding in relay.diagnose()])
+
+
+def test_a_group_continues_from_its_tally_and_horizon(samples, database, engine, make_relay, redis_client):
+    """Redis has removed five entries, and the group had passed two of them."""
+    for number in range(1, 6):
+        redis_client.xadd(KEY, {"data": "1"}, id=f"1700000000000-{number}")
+    redis_client.xgroup_create(KEY, "billing", "1700000000000-2")
+    redis_client.xtrim(KEY, maxlen=0, approximate=False)
+    redis_client.set(f"{KEY}:group:billing:tally", "1700000000000-2 2 1700000000000-3 earlier")
+    redis_client.set(f"{KEY}:group:billing:fetching", "")
+    redis_client.hset(f"{KEY}:group:billing:deliveries", "1700000000000-3", 1)
+    redis_client.zadd(DELETED[0], {"1690000000000-0 10": 1690000000000})
+    execute(
+        engine,
+        "INSERT INTO zzol_inbox_checkpoint (consumer, channel, last_sequence, updated_at)"
+        " VALUES ('billing', 'orders/horizon-269647f8', 1700000000000000001, '2027-01-01')",
+    )
+    assert GroupStore(database, "orders").horizon("billing", KEY) == "1700000000000-1"
+    relay = make_relay(engine, [ORDERS], start=False, worker=False)
+    relay.consumer("billing", stream="orders")(lambda *_: None)
+    relay.start()
+    wait_until(lambda: any(finding.problem.startswith("14 events were deleted") for finding in relay.diagnose()))
+    wait_until(lambda: not redis_client.exists(f"{KEY}:group:billing:fetching"))
 
 
 def test_the_previous_release_keeps_them(samples, engine, database_url, redis_server, run_child, tmp_path):

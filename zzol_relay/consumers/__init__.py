@@ -30,6 +30,7 @@ Supporting modules:
 - ``failures``: retries, dead letters and replays.
 - ``data_loss``: recovers after the database or Redis has lost data. On a first reading, skip this package, the calls to
   ``safeguards``, and anything that mentions a shard's generation.
+- ``group_creation``: creates a missing consumer group.
 - ``restarts``: restarts a loop that has failed.
 - ``monitoring``: timings, spans and warnings.
 - ``webhooks``: consumers that send their events to a URL.
@@ -40,7 +41,8 @@ Supporting modules:
 - ``datetimes``: lets consumers run in tests that use freezegun.
 
 **Events aren't lost,** because an entry stays pending until after the commit. If the process dies before committing,
-the database rolls back, and the next process to hold the shard's lease takes over the entry.
+the database rolls back, and the next process to hold the shard's lease takes over the entry. If the entry leaves Redis
+first, its event is fetched from the outbox.
 
 **Events aren't applied twice,** because the inbox row commits together with the handler's changes. A transaction reads
 the inbox only after locking the lane's checkpoint, so it sees everything that other processes have committed for that

@@ -13,6 +13,7 @@ import asyncio
 import math
 
 from zzol_relay.base.background.tasks import wait_for_event
+from zzol_relay.consumers.data_loss.fetcher import OutboxFetcher
 from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
 from zzol_relay.consumers.redis.group import Group, Received
 
@@ -22,7 +23,8 @@ _INTERVAL_SECONDS = 0.1
 class Acknowledgements:
     """Tracks entries that are committed but still pending in Redis. Not thread-safe."""
 
-    def __init__(self, group: Group, safeguards: ConsumerSafeguards) -> None:
+    def __init__(self, group: Group, safeguards: ConsumerSafeguards, fetcher: OutboxFetcher) -> None:
+        self._fetcher = fetcher
         self._group = group
         self._safeguards = safeguards
         self._handled: dict[tuple[str, str], Received] = {}
@@ -54,6 +56,7 @@ class Acknowledgements:
             sent = self._handled.copy()
             if sent:
                 await self._group.ack(list(sent.values()), self._safeguards.watermark(self._group.key))
+                await self._fetcher.finished(sent.values())
             for key in sent:
                 del self._handled[key]
             if not self._handled:

@@ -80,7 +80,8 @@ class Consumer:
     on_dead_letter: _DeadLetterPolicy = "skip"
     on_replay: ReplayPolicy = "decline"
     upcast: Callable[[InboundEvent], InboundEvent] | None = None
-    start: _Start = "begin"
+    start: _Start | None = None
+    """None means "begin", unless the consumer seems to have been renamed. See ``group_creation``."""
     webhook: Webhook | None = None
     """If set, events are sent to this webhook instead of ``handler``."""
     session_class: SessionClass | None = None
@@ -170,7 +171,7 @@ class Consumer:
     def _check_choices(self) -> None:
         for option, choices in _CHOICES.items():
             value = getattr(self, option)
-            if value not in choices:
+            if value not in choices and not (option == "start" and value is None):
                 advice = " or ".join(map(repr, choices))
                 raise ConfigurationError(f"consumer {self.name!r}: {option}={value!r} is not known; write {advice}")
 

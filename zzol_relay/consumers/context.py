@@ -37,6 +37,8 @@ class ConsumerContext:
 
     None under ``run_consumers``, which publishes nothing until the groups exist.
     """
+    neighbours: frozenset[str] = frozenset()
+    """The names of this relay's consumers of the same stream."""
     outage_tracker: OutageTracker = dataclasses.field(default_factory=OutageTracker)
     """Tracks the relay's own database connections, which handlers don't use."""
     ignored: IgnoredEntries = dataclasses.field(default_factory=IgnoredEntries)

@@ -189,6 +189,10 @@ class ConsumerRunner:
     def could_share(self) -> bool:
         return self._execution.could_share
 
+    def refusal(self) -> str:
+        """Return why the consumer may not create its group, or ''. Thread-safe."""
+        return next(filter(None, (shard.refusal for shard in self._shards)), "")
+
     def stall_warning(self) -> str | None:
         """Return a warning for operators if the consumer has stalled while events are waiting. Thread-safe."""
         seconds = self._progress.stalled_for()

@@ -10,7 +10,8 @@ A process hands a shard over even while it can't read, because it is full, pause
 
 The lease ends whenever Redis may have lost data, which shows as a change in the shard's *generation*. The process then
 discards the entries it has read, and starts over as a new lease holder would. The same happens when the database may
-have lost the consumer's commits (see ``data_loss``).
+have lost the consumer's commits (see ``data_loss``). Entries that are missing from Redis are fetched from the outbox
+before any newer ones (see ``data_loss/fetcher``).
 """
 
 from __future__ import annotations
@@ -24,23 +25,26 @@ from collections.abc import Collection, Mapping
 from types import MappingProxyType
 from typing import Protocol
 
+from zzol_relay.base.background.tasks import wait_for_event
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.database.connections.errors import outage_text
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.formats import UnknownFormatError
-from zzol_relay.base.telemetry import ConsumerBehind, EntriesTakenOver, GroupRestored, LoopSucceeded
+from zzol_relay.base.telemetry import ConsumerBehind, EntriesTakenOver, LoopSucceeded
 from zzol_relay.consumers.acknowledgements import Acknowledgements
 from zzol_relay.consumers.context import ConsumerContext
-from zzol_relay.consumers.data_loss.deleted import DeletedEntries
+from zzol_relay.consumers.data_loss.fetcher import OutboxFetcher
 from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
 from zzol_relay.consumers.failures.backoffs import Backoffs
+from zzol_relay.consumers.group_creation import GroupCreation
 from zzol_relay.consumers.monitoring.blocked_loop import BlockedLoopMonitor
-from zzol_relay.consumers.redis.group import Group, GroupGone, Received
+from zzol_relay.consumers.redis.group import Group, GroupGone, Received, StreamHead, UnreadEntriesGone
 from zzol_relay.consumers.scheduling.batching import Linger
 from zzol_relay.consumers.scheduling.drain import ShardDrain
 from zzol_relay.consumers.scheduling.lanes import lane_of
 from zzol_relay.consumers.sql.groups import GroupStore
+from zzol_relay.recovery.losses.shard_state import later
 
 _log = get_logger("zzol_relay.consumer")
 
@@ -90,11 +94,11 @@ class ShardReader:
         settings = context.settings
         group = shard.group
         self.group = group
-        self.acks = Acknowledgements(group, shard.safeguards)
+        self._fetcher = OutboxFetcher(context, group, shard.safeguards.missing_events, self._report_alive)
+        self.acks = Acknowledgements(group, shard.safeguards, self._fetcher)
         self._safeguards = shard.safeguards
         self.loop = f"consumer {consumer.name} {group.key}"
         self._consumer = consumer
-        self._started_at = context.started_at
         self._connectivity = context.outage_tracker.connectivity
         self._number = shard.number
         self._token = token
@@ -108,7 +112,7 @@ class ShardReader:
         self._observe = context.observe
         self._store = shard.store
         self._thread = ThreadPool("shard")
-        self._deleted = DeletedEntries(consumer, group, shard.store, self._thread)
+        self._creation = GroupCreation(context, group, shard.store, self._thread)
         self._poll_seconds = min(_MAX_POLL_SECONDS, settings.consumer_lease / 10)
         self._log_fields = {"consumer": consumer.name, "stream_key": group.key}
         self._loop_monitor = BlockedLoopMonitor(settings.consumer_lease, self._log_fields)
@@ -117,6 +121,9 @@ class ShardReader:
         self._has_lease = False
         self._resumed_lease = 0
         """The number of the last lease for which the committed offset was checked against the database."""
+        self._searched_lease = 0
+        """The number of the last lease for which the missing entries after that offset were fetched."""
+        self._offset_is_due = asyncio.Event()
         self._is_assigned = False
         """False if another member should take over the shard, to share the work evenly."""
         self._is_handing_over = False
@@ -126,8 +133,6 @@ class ShardReader:
         """The shard's generation at the time the queued entries were read."""
         self._dropped_deliveries: dict[str, int] = {}
         """Delivery counts of entries dropped from the lanes, kept until they are claimed under the next lease."""
-        self._created_after: str | None = None
-        """The start ID of a group that this process created, kept until it is stored in the database."""
         self._trimmed_after = 0.0
         self._unknown_format_id = ""
         """The ID of an entry in an unknown format. This process avoids the shard until another has handled it."""
@@ -136,6 +141,11 @@ class ShardReader:
     def keeps_lease(self) -> bool:
         """Whether this process has the lease, and is not handing it over."""
         return self._has_lease and self._is_assigned
+
+    @property
+    def refusal(self) -> str:
+        """Why the consumer may not begin to read the shard, or ''."""
+        return self._creation.refusal
 
     @property
     def ignores_most(self) -> bool:
@@ -172,7 +182,9 @@ class ShardReader:
             self._drain.reset()
 
     async def _read(self) -> None:
-        await self._ensure_group()
+        while not await self._creation.ensure():
+            self._report_alive()
+            await asyncio.sleep(self._poll_seconds)
         if self._unknown_format_id:
             await self.group.check_format(self._unknown_format_id)
             self._unknown_format_id = ""
@@ -191,10 +203,12 @@ class ShardReader:
             await asyncio.sleep(self._poll_seconds)
         # If the group disappears, the next call to read() recreates it.
         with contextlib.suppress(GroupGone):
+            await self._creation.load_horizon()
             await self._resume()
-            await self._take_over(0.0)
-            self._dropped_deliveries = {}
-            await self._read_new_entries()
+            if await self._fetch_since_offset():
+                await self._take_over(0.0)
+                self._dropped_deliveries = {}
+                await self._read_new_entries()
             await self._finish_entries()
         await self._release_lease()
 
@@ -234,6 +248,41 @@ class ShardReader:
             self._dropped_deliveries |= self._lanes.drop_shard(self.group.key)
             self._generation = self.group.generation
 
+    async def _fetch_since_offset(self) -> bool:
+        """Fetch the missing entries from the committed offset onward. Return False if the lease ends meanwhile."""
+        if self._fetcher.count:
+            self._dropped_deliveries |= self._lanes.drop_shard(self.group.key)
+        self._fetcher.reset()
+        if not await self._wait_for_lanes():
+            return False
+        head = await self.group.head()
+        first = later(self._safeguards.offset(self.group.key), self._creation.horizon)
+        has_missed_nothing = head.is_unbroken and head.missed == 0 and entry_order(first) >= entry_order(head.unread)
+        if not has_missed_nothing and not await self._fetch(first, head):
+            return False
+        self._searched_lease = self._lease_number
+        await self._fetcher.update_mark()
+        self._offset_is_due.set()
+        return True
+
+    async def _fetch(self, first: str, head: StreamHead) -> bool:
+        """Queue the missing entries from ``first`` onward. Return False if the lease ends meanwhile."""
+        async for ids in self._fetcher.search(first, head):
+            start = 0
+            while start < len(ids):
+                if not await self._wait_for_lanes():
+                    return False
+                some = ids[start : start + min(_MAX_ENTRIES_PER_READ, self._lanes.buffer.free)]
+                await self._add_taken_over(await self.group.fetch(some, more_deliveries=1))
+                start += len(some)
+            while self._fetcher.is_full:
+                if not self._may_continue() or await self._try_handover():
+                    return False
+                self._report_alive()
+                await asyncio.sleep(self._poll_seconds)
+        await self.group.settle(head)
+        return True
+
     async def _try_handover(self) -> bool:
         """Begin a handover if one is due and no slow webhook request postpones it. Return whether one has begun."""
         if self._is_handing_over:
@@ -255,13 +304,19 @@ class ShardReader:
             started = time.monotonic()
             if not await self._wait_for_lanes():
                 return
-            async with self._linger.read() if is_announced else contextlib.nullcontext():
-                # Ask for at least one entry, because Redis treats a count of 0 as unlimited.
-                max_entries = max(1, min(_MAX_ENTRIES_PER_READ, self._lanes.buffer.free))
-                received = await self.group.read(self._token, self._lease_number, max_entries)
-                if received is None:
+            try:
+                async with self._linger.read() if is_announced else contextlib.nullcontext():
+                    # Ask for at least one entry, because Redis treats a count of 0 as unlimited.
+                    max_entries = max(1, min(_MAX_ENTRIES_PER_READ, self._lanes.buffer.free))
+                    received = await self.group.read(self._token, self._lease_number, max_entries)
+                    if received is None:
+                        return
+                    self._add(received)
+            except UnreadEntriesGone:
+                head = await self.group.head()
+                if not await self._fetch(later(head.unread, self._creation.horizon), head):
                     return
-                self._add(received)
+                continue
             if received:
                 last = received[-1].id
             elif is_announced:
@@ -290,26 +345,24 @@ class ShardReader:
         wanted = self._lanes.buffer.to_load(key)
         if wanted:
             fetched = await self.group.fetch([id_ for ids in wanted.values() for id_ in ids])
-            self._lanes.buffer.load(key, wanted, fetched)
-            await self._report_if_pending(fetched)
+            self._lanes.buffer.load(key, wanted, await self._complete(fetched))
         span = self._lanes.buffer.to_find(key)
         if span:
             first, last = span
-            pending = await self.group.pending(first, last, _MAX_ENTRIES_PER_READ)
+            from_outbox = self._fetcher.ids_between(first, last, _MAX_ENTRIES_PER_READ)
+            pending = await self._complete(await self.group.pending(first, last, _MAX_ENTRIES_PER_READ, from_outbox))
             if len(pending) == _MAX_ENTRIES_PER_READ:
                 # The range may contain more entries, so let the next search continue from here.
                 last = pending[-1].id
             self._lanes.buffer.found(key, first, last, [(lane_of(stream, one), one) for one in pending])
-            await self._report_if_pending(pending)
         return bool(wanted or span)
 
-    async def _report_if_pending(self, received: list[Received]) -> None:
-        """Report deleted entries, unless another process has acknowledged them or a takeover has already found them."""
-        if deleted := self._deleted_ids(received):
-            await self._deleted.report(await self.group.still_pending(deleted))
-
-    def _deleted_ids(self, received: list[Received]) -> list[str]:
-        return [one.id for one in received if one.entry is None and not self.acks.holds(one.id)]
+    async def _complete(self, received: list[Received]) -> list[Received]:
+        """Load the content of the entries that Redis no longer has."""
+        completed = await self._fetcher.complete(received, self.acks.holds)
+        if any(one.generation != self.group.generation for one in completed):
+            raise GroupGone("Redis was emptied, restarted or replaced")
+        return completed
 
     async def maintain(self) -> None:
         """Keep renewing the lease and the member name, and report the consumer's lag."""
@@ -330,15 +383,20 @@ class ShardReader:
                 continue
             await self._keep_lease()
             state = await self.group.state()
+            oldest_age = state.behind
+            if fetched := self._fetcher.oldest():
+                oldest_age = max(oldest_age, time.time() - entry_order(fetched)[0] / 1000)
+            if self._searched_lease == self._lease_number:
+                await self._fetcher.update_mark()
             self._observe(
                 ConsumerBehind(
                     self._consumer.name,
                     self.group.key,
                     lag=state.lag,
-                    pending=state.pending,
-                    oldest_age=state.behind,
+                    pending=max(state.pending, self._fetcher.count),
+                    oldest_age=oldest_age,
                     trimmed_after=self._trimmed_after,
-                    planned_wait=await self._planned_wait(state.behind),
+                    planned_wait=await self._planned_wait(oldest_age),
                 )
             )
             reported = True
@@ -374,10 +432,19 @@ class ShardReader:
 
     async def save_offsets(self) -> None:
         while True:
-            await asyncio.sleep(self._settings.heartbeat_interval)
+            await wait_for_event(self._offset_is_due, self._settings.heartbeat_interval)
+            self._offset_is_due.clear()
             if self._has_lease and self._resumed_lease == self._lease_number:
                 with contextlib.suppress(GroupGone):
-                    await self._safeguards.save_offset(self.group.key)
+                    await self._save_offset()
+
+    async def _save_offset(self) -> None:
+        def limit() -> str:
+            if self._searched_lease != self._lease_number:
+                return self._safeguards.offset(self.group.key)
+            return self._fetcher.oldest()
+
+        await self._safeguards.save_offset(self.group.key, limit)
 
     async def refund(self, idle: Collection[Received]) -> None:
         """Decrement the delivery counts before a handover, so that a deploy doesn't use up an attempt."""
@@ -390,30 +457,6 @@ class ShardReader:
         if self.group.member:
             await self.group.leave(self._token, self._lease_number)
             await self.group.release_name(self._token)
-
-    async def _ensure_group(self) -> None:
-        """Create the consumer group if it is missing.
-
-        Only a brand-new group may start at the end of the stream. Recreating a lost group there would skip entries.
-        The end is taken as of the relay's start, because events may have been published since then.
-        """
-        name = self._consumer.name
-        key = self.group.key
-        if not await self.group.exists():
-            was_lost = bool(self.group.member)
-            if self._consumer.start == "end" and not was_lost:
-                was_lost = name in await self.group.lost_groups(await self._thread.run(self._store.known, key))
-            if self._consumer.start == "end" and not was_lost:
-                self._created_after = await self.group.ensure("$", as_of=self._started_at)
-            elif await self.group.ensure() and was_lost:
-                _log.warning(
-                    "the consumer group was missing in Redis; reading the shard from the beginning",
-                    extra=self._log_fields,
-                )
-                self._observe(GroupRestored(name, key))
-        if self._created_after is not None:
-            await self._thread.run(self._store.record_start, name, key, self._created_after)
-            self._created_after = None
 
     async def _take_name(self) -> None:
         """Take a member name that no other running process uses."""
@@ -474,18 +517,22 @@ class ShardReader:
             cursor, received = await self.group.claim(
                 cursor, idle, min(_MAX_ENTRIES_PER_READ, self._lanes.buffer.free), is_ours
             )
-            # Restore the delivery counts of entries we dropped, so that a Redis restart doesn't use up an attempt.
-            for index, one in enumerate(received):
-                if one.deliveries > self._dropped_deliveries.get(one.id, one.deliveries):
-                    received[index] = dataclasses.replace(one, deliveries=self._dropped_deliveries[one.id])
-            deleted = self._deleted_ids(received)
-            taken += self._add(received, await self._backoffs.resume(received))
-            await self._deleted.report(deleted)
-            self._report_alive()
+            taken += await self._add_taken_over(received)
             if cursor == "0-0" or is_spilled(cursor):
                 break
         if taken:
             self._observe(EntriesTakenOver(self._consumer.name, taken))
+
+    async def _add_taken_over(self, received: list[Received]) -> int:
+        """Queue entries that another process may have tried, and return how many were new to the lanes."""
+        received = await self._complete(received)
+        # Restore the delivery counts of entries we dropped, so that a Redis restart doesn't use up an attempt.
+        for index, one in enumerate(received):
+            if one.deliveries > self._dropped_deliveries.get(one.id, one.deliveries):
+                received[index] = dataclasses.replace(one, deliveries=self._dropped_deliveries[one.id])
+        added = self._add(received, await self._backoffs.resume(received))
+        self._report_alive()
+        return added
 
     async def _wait_for_lanes(self) -> bool:
         """Wait until the lanes accept entries. Return False if the lease is lost or must be given up."""

@@ -39,7 +39,7 @@ def consumer(
     on_dead_letter: Literal["skip", "block"] = "skip",
     on_replay: ReplayPolicy = "decline",
     upcast: Callable[[InboundEvent], InboundEvent] | None = None,
-    start: Literal["begin", "end"] = "begin",
+    start: Literal["begin", "end"] | None = None,
     using: str | None = None,
     max_attempts: int | None = None,
     retry_delay: Duration | None = None,

@@ -55,8 +55,7 @@ While Redis is out of memory, processes can still load states and save snapshots
 5. ``state_type``: serializes states as JSON and validates their type. ``new_parts`` selects the parts to validate.
    ``length_limits`` notices when a large container outgrows its ``max_length``.
 6. ``timers``: publishes the events that the states schedule.
-7. ``redis``: stores the snapshot and the lease, using ``save.lua`` and ``lease.lua``. ``sql`` reads trimmed events from
-   the outbox.
+7. ``redis``: stores the snapshot and the lease, using ``save.lua`` and ``lease.lua``.
 """
 
 from types import ModuleType

@@ -10,7 +10,7 @@ from zzol_relay.base.batches import batched
 from zzol_relay.base.errors import SchemaError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.entry import Entry
-from zzol_relay.projections.sql.trimmed_rows import TrimmedRows
+from zzol_relay.recovery.losses.sql.trimmed_rows import TrimmedRows
 
 _MAX_ROWS = 500_000
 _ROWS_PER_QUERY = 100

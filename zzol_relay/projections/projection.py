@@ -32,10 +32,10 @@ from zzol_relay.base.reporting.tracebacks import redacting_exc_info
 from zzol_relay.base.telemetry import ListenerFailed
 from zzol_relay.projections.redis.store import ProjectionStore
 from zzol_relay.projections.shard import Context, ProjectionShard
-from zzol_relay.projections.sql.trimmed_rows import TrimmedRows
 from zzol_relay.projections.state_type import StateType, ValidationErrors
 from zzol_relay.projections.states import Apply, Change
 from zzol_relay.projections.timers import Timer, Timers
+from zzol_relay.recovery.losses.sql.trimmed_rows import TrimmedRows
 from zzol_relay.subscriptions.subscription import Feed, Loss, Subscription
 
 S = TypeVar("S")

@@ -30,10 +30,10 @@ from zzol_relay.base.telemetry import EntriesMissed, ListenerFailed, LoopFailed,
 from zzol_relay.projections.basis import Basis, after_gap, after_loss, furthest, initial_basis
 from zzol_relay.projections.gaps import MissedEntries
 from zzol_relay.projections.redis.store import Header, Lease, Page, ProjectionStore, SnapshotMetadata
-from zzol_relay.projections.sql.trimmed_rows import TrimmedRows
 from zzol_relay.projections.state_type import InvalidState, StateType, is_other_type
 from zzol_relay.projections.states import Apply, Change, States
 from zzol_relay.projections.timers import Timer, Timers
+from zzol_relay.recovery.losses.sql.trimmed_rows import TrimmedRows
 from zzol_relay.subscriptions.seen_events import SeenEvents
 from zzol_relay.subscriptions.shard import LiveShard
 from zzol_relay.subscriptions.subscription import Feed, Loss, Subscription

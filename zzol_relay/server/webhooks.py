@@ -24,7 +24,7 @@ class ServedWebhook(msgspec.Struct, frozen=True, kw_only=True):
     timeout: Timeout = 10.0
     on_dead_letter: Literal["skip", "block"] = "skip"
     on_replay: Literal["apply", "decline"] = "decline"
-    start: Literal["begin", "end"] = "begin"
+    start: Literal["begin", "end"] | None = None
 
 
 def load_webhook(where: str, table: Mapping[str, Any], streams: Collection[str]) -> ServedWebhook:

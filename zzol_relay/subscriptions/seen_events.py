@@ -22,7 +22,7 @@ import hashlib
 
 import msgspec
 
-from zzol_relay.base.events.entry_ids import entry_order
+from zzol_relay.base.events.entry_ids import entry_order, id_before
 from zzol_relay.base.events.event import ORIGIN
 from zzol_relay.base.redis.entry import Entry, former_ids, ids_before_republish
 
@@ -123,8 +123,7 @@ class SeenEvents(msgspec.Struct, array_like=True):
 
     def missed(self, before: str) -> None:
         """Record that the reader continues at the ID ``before`` without having read all the entries below it."""
-        milliseconds, number = entry_order(before)
-        last_missed = f"{milliseconds}-{number - 1}" if number else f"{milliseconds - 1}-{2**64 - 1}"
+        last_missed = id_before(before)
         lost_to = self.lost_to
         self.lost_to = last_missed
         self._close()

@@ -137,9 +137,11 @@ class Progress:
             return work
         for group in self.groups:
             state = await group.state()
-            if not (state.lag or self._waits_for_backoff) and self._only_waits(group, state.pending):
+            # Events that are fetched from the outbox aren't in the pending list.
+            unfinished = state.pending or int(await group.needs_outbox())
+            if not (state.lag or self._waits_for_backoff) and self._only_waits(group, unfinished):
                 continue
-            if state.pending or state.lag or state.behind:
+            if unfinished or state.lag or state.behind:
                 return f"consumer {group.name!r} has not handled all events of {group.key}"
         return ""
 

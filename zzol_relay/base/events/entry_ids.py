@@ -17,3 +17,11 @@ def entry_order(entry_id: str) -> tuple[int, int]:
 def added_at(entry_id: str) -> datetime:
     """Return the time at which Redis added the entry, as a naive UTC datetime."""
     return datetime.fromtimestamp(entry_order(entry_id)[0] / 1000, UTC).replace(tzinfo=None)
+
+
+def id_before(entry_id: str) -> str:
+    """Return the highest possible entry ID below this one, or '0-0' if there is none."""
+    milliseconds, number = entry_order(entry_id)
+    if number or not milliseconds:
+        return f"{milliseconds}-{max(0, number - 1)}"
+    return f"{milliseconds - 1}-{2**64 - 1}"

@@ -122,6 +122,14 @@ class ShardKeys:
         """Return the key of a consumer group's commit watermark, which is stored under the name "proof"."""
         return f"{self.stream}:group:{group}:proof"
 
+    def fetching(self, group: str) -> str:
+        """Return the key that exists while a group has unfinished events that it has fetched from the outbox."""
+        return f"{self.stream}:group:{group}:fetching"
+
+    def tally(self, group: str) -> str:
+        """Return the key that counts the entries that a group has passed (see ``consumers/redis/shard_lease.lua``)."""
+        return f"{self.stream}:group:{group}:tally"
+
     def deleted(self, group: str) -> str:
         """Return the key that lists the entries that were deleted before a consumer had handled them."""
         return f"{self.stream}:group:{group}:deleted"

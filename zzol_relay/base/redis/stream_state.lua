@@ -30,7 +30,8 @@ for _, raw in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
   end
   local lag = group['lag']
   -- Redis 7.0 and 7.2 forget some of a group's reads in a restart or failover, and overstate its lag from then on.
-  if group['last-delivered-id'] == stream['last-generated-id'] then
+  -- Redis also goes on counting unread entries after a trim has emptied the stream.
+  if group['last-delivered-id'] == stream['last-generated-id'] or stream['length'] == 0 then
     lag = 0
   end
   groups[#groups + 1] = {

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
-from sqlalchemy import Column, ColumnElement, Connection, Row, Select, Table, func, select, true
+from sqlalchemy import Column, ColumnElement, Connection, Row, Select, Table, func, or_, select, true
 from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.batches import batched
@@ -23,7 +23,8 @@ from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.events.entry_ids import added_at, entry_order
 from zzol_relay.base.redis.keys import logical_stream, prefix_of, stream_keys
 from zzol_relay.cleanup.sql.sweep import OTHER_STREAMS, Cutoffs, Sweep
-from zzol_relay.recovery.losses.shard_state import BEGINNING
+from zzol_relay.consumers.sql.bookmarks import read_bookmarks
+from zzol_relay.recovery.losses.shard_state import BEGINNING, earlier
 from zzol_relay.recovery.losses.sql.verification import CheckProgress, VerificationStore
 
 _SETTLED = sorted((status.value for status in SETTLED), reverse=True)
@@ -31,12 +32,19 @@ _SETTLED = sorted((status.value for status in SETTLED), reverse=True)
 _MAX_CLOCK_SKEW = timedelta(minutes=10)
 """How far the Redis clock, which determines entry IDs, may be ahead of the database clock."""
 _LETTERS_PER_QUERY = 5000
-_START_OF_CONSUMER = "/start-"
-"""Appears in the channel name of checkpoints that store a consumer's start position (``consumers/sql/groups.py``)."""
+_STARTS_OF_CONSUMER = ("/start-", "/horizon-")
+"""One is in the channel name of each checkpoint that stores where a consumer began (``consumers/sql/groups.py``)."""
 
 _KeysOf = Callable[[str, int], Sequence[str]]
 _Page = tuple[Sequence[Row[Any]], int]
 """The rows that a batch found, and the number it deleted. A row is kept if it no longer matches when deleted."""
+
+
+class _Unfinished(NamedTuple):
+    """A shard's rows from ``entry_id`` onward, which a consumer may have to fetch. They are kept if after ``since``."""
+
+    entry_id: str
+    since: datetime
 
 
 class CleanupStore:
@@ -56,6 +64,7 @@ class CleanupStore:
         self._last_letter = 0
         self._cutoffs_of_other_prefixes: dict[str, datetime] = {}
         """Earlier cutoffs, by shard key, for rows that a consumer group needs under another ``key_prefix``."""
+        self._unfinished: dict[str, _Unfinished] = {}
 
     def sweep_outbox(self, keys_of: _KeysOf) -> Iterator[int]:
         """Delete published and discarded rows that are older than both ``retention`` and their stream's ``keep``.
@@ -75,20 +84,43 @@ class CleanupStore:
             parts=[c.status == status for status in _SETTLED],
             read_cutoffs=lambda: self._outbox_cutoffs(keys_of),
             batch=self._settings.cleanup_batch,
-            still_needed=self._unhandled_under_other_prefixes,
+            still_needed=self._still_unhandled,
         ).batches()
         self._has_swept_outbox = True
 
-    def _unhandled_under_other_prefixes(self, connection: Connection, rows: Sequence[Row[Any]]) -> list[Row[Any]]:
+    def _still_unhandled(self, connection: Connection, rows: Sequence[Row[Any]]) -> list[Row[Any]]:
+        """Return the rows that a group needs under another prefix, or that a consumer's offset hasn't passed.
+
+        The second kind may be gone from Redis. A cutoff can't protect them: an idle shard would hold back its stream.
+        """
         cutoffs = self._cutoffs_of_other_prefixes
-        if not cutoffs:
-            return []
-        outbox = self._db.tables.outbox
-        keys: dict[int, str] = {}
-        for some in batched([row.id for row in rows], MAX_KEYS):
-            chosen = select(outbox.c.id, outbox.c.stream_key).where(outbox.c.id.in_(some))
-            keys.update((row.id, row.stream_key) for row in connection.execute(self._db.tables.by_id(chosen)))
-        return [row for row in rows if row.at > cutoffs.get(keys.get(row.id, ""), datetime.max)]
+        earliest = min([*cutoffs.values(), *(each.since for each in self._unfinished.values())], default=datetime.max)
+        c = self._db.tables.outbox.c
+        needed = []
+        for some in batched([row for row in rows if row.at > earliest], MAX_KEYS):
+            by_id = {row.id: row for row in some}
+            chosen = select(c.id, c.stream_key, c.stream_entry_id).where(c.id.in_(by_id))
+            for row_id, key, entry_id in connection.execute(self._db.tables.by_id(chosen)):
+                row = by_id[row_id]
+                if row.at > cutoffs.get(key, datetime.max) or self._is_unfinished(key, entry_id, row.at):
+                    needed.append(row)
+        return needed
+
+    def _is_unfinished(self, key: str, entry_id: str | None, at: datetime) -> bool:
+        unfinished = self._unfinished.get(key)
+        if unfinished is None or not entry_id:
+            return False
+        return at > unfinished.since and entry_order(entry_id) >= entry_order(unfinished.entry_id)
+
+    def _read_unfinished(self, progress: CheckProgress, now: datetime, keeps: dict[str, float]) -> None:
+        """Read each shard's lowest committed offset. Ignore the offsets that removed groups have left behind."""
+        groups = {key: state.groups for key, state in progress.shards.items() if state.groups}
+        bookmarks = read_bookmarks(self._db, groups, frozenset().union(*groups.values())) if groups else {}
+        self._unfinished = {}
+        for key, offsets in bookmarks.items():
+            if of_groups := [offsets[name] for name in groups[key] & offsets.keys()]:
+                at_most = _before(now, max_hold_seconds(self._settings, keeps.get(logical_stream(key), 0.0)))
+                self._unfinished[key] = _Unfinished(earlier(*of_groups), at_most)
 
     def sweep_inbox(self) -> Iterator[int]:
         """Delete expired inbox rows whose events can no longer be resent from the outbox or replayed."""
@@ -146,7 +178,9 @@ class CleanupStore:
         keeps = {OTHER_STREAMS: 0.0, **self._durable.keeps()}
         cutoffs = {stream: _before(now, max(self._settings.retention, keep)) for stream, keep in keeps.items()}
         of_other_prefixes: dict[str, datetime] = {}
-        for keys, since in self._unhandled_since().items():
+        progress = self._verification.read()
+        self._read_unfinished(progress, now, keeps)
+        for keys, since in self._unhandled_since(progress).items():
             stream = logical_stream(keys[0])
             usual = cutoffs.get(stream, cutoffs[OTHER_STREAMS])
             at_most = _before(now, max_hold_seconds(self._settings, keeps.get(stream, 0.0)))
@@ -163,13 +197,12 @@ class CleanupStore:
         keeps = {OTHER_STREAMS: 0.0, **self._durable.keeps()}
         return {stream: _before(now, max_hold_seconds(self._settings, keep)) for stream, keep in keeps.items()}
 
-    def _unhandled_since(self) -> dict[tuple[str, ...], datetime]:
+    def _unhandled_since(self, progress: CheckProgress) -> dict[tuple[str, ...], datetime]:
         """Return a time that precedes every event that a consumer group may not have handled yet.
 
         The result has an item for each stream and prefix, keyed by the stream's shard keys under that prefix.
         """
         c = self._db.tables.shard.c
-        progress = self._verification.read()
         states = progress.shards
         has_groups = any(state.groups for state in states.values())
         unchecked_since = self._unchecked_since(progress) if has_groups else None
@@ -256,7 +289,7 @@ class CleanupStore:
         """
         t = self._db.tables.checkpoint
         is_inactive = t.c.updated_at <= from_now(-self._settings.checkpoint_retention)
-        is_a_start = t.c.channel.contains(_START_OF_CONSUMER)
+        is_a_start = or_(*map(t.c.channel.contains, _STARTS_OF_CONSUMER))
         hold = max_hold_seconds(self._settings, max(self._durable.keeps().values(), default=0.0))
         # Wait twice as long as the outbox keeps a row, because a repair resets the row's age.
         earlier_events_are_gone = t.c.updated_at <= _before(self._db.now(), 2 * hold)

@@ -3,5 +3,5 @@
 1. ``bookmark``: detects that the consumer's own commits were lost, and rewinds to the committed offset.
 2. ``undone``: skips events whose producer's commit was lost.
 3. ``repaired``: handles entries that were republished after Redis data loss.
-4. ``deleted``: used by the shard reader to report entries that were deleted before they were handled.
+4. ``fetcher``: used by the shard reader to fetch events from the outbox if their entries left Redis too early.
 """

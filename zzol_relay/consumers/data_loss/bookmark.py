@@ -31,6 +31,7 @@ from zzol_relay.consumers.datetimes import decode_datetime, encode_datetime
 from zzol_relay.consumers.redis.group import Group, Received, StoredWatermark
 from zzol_relay.consumers.sql.bookmarks import BookmarkStore, SavedBookmark
 from zzol_relay.recovery.failover.timeline import ABSENCE_MS
+from zzol_relay.recovery.losses.shard_state import earlier
 
 _log = get_logger("zzol_relay.consumer")
 
@@ -172,19 +173,23 @@ class Bookmark:
             elif in_redis.saved_at is not None and in_redis.is_outdated_by(saved):
                 await self._distrust_acknowledgements()
             self._rebase_watermark(saved, without=own.events)
-            # Check that the inbox rows we just found still exist when the new offset is saved.
-            self.is_suspect = not await self._save(also=saved.handled)
+            # Check that the inbox rows we just found still exist when the offset is saved. It can't advance
+            # yet, because the entries that follow it may have to be fetched from the outbox.
+            self.is_suspect = not await self._save(lambda: self.position, also=saved.handled)
 
-    async def advance_or_verify(self) -> None:
-        """Advance the committed offset. If nothing was handled, just check that the database still has the offset."""
+    async def advance_or_verify(self, limit: Callable[[], str]) -> None:
+        """Advance the committed offset. If nothing was handled, just check that the database still has the offset.
+
+        ``limit()`` returns an entry ID that the offset must not pass, or '' if only the pending entries hold it back.
+        """
         async with self._saving:
             if self.is_suspect:
                 return
             watermark = self.watermark
             oldest, _ = await self._group.oldest_needed()
-            has_moved = entry_order(oldest) > entry_order(self.position)
+            has_moved = entry_order(earlier(oldest, limit() or oldest)) > entry_order(self.position)
             if has_moved or watermark.events or time.monotonic() > self._save_at:
-                holds = await self._save()
+                holds = await self._save(limit)
             else:
                 saved = await self._thread.run(self._store.read, self._group.key, ())
                 holds = watermark.holds(saved.saved_at, saved.handled)
@@ -225,9 +230,10 @@ class Bookmark:
         if entry_order(oldest) > entry_order(self.position):
             await self._group.deliver_again(self.position)
 
-    async def _save(self, also: Collection[uuid.UUID] = ()) -> bool:
+    async def _save(self, limit: Callable[[], str], also: Collection[uuid.UUID] = ()) -> bool:
         """Save the committed offset. Return False without saving if the watermark check fails."""
         oldest, now_ms = await self._group.oldest_needed()
+        oldest = earlier(oldest, limit() or oldest)
         # Read the watermark after querying Redis, so that it covers every entry acknowledged before that query.
         watermark = msgspec.structs.replace(self.watermark, found=(*self.watermark.found, *also))
         # Don't move the offset backward just because a lost group has restarted at 0. The exception is an offset that

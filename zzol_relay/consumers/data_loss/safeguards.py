@@ -7,7 +7,7 @@ studying the normal flow.
 from __future__ import annotations
 
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from sqlalchemy import Connection
 
@@ -22,6 +22,7 @@ from zzol_relay.consumers.data_loss.undone import Screened, UndoneCheck
 from zzol_relay.consumers.redis.group import Group, Received, StoredWatermark
 from zzol_relay.consumers.sql.bookmarks import BookmarkStore
 from zzol_relay.consumers.sql.groups import GroupStore
+from zzol_relay.consumers.sql.missing_events import MissingEvents
 from zzol_relay.recovery.recovery import ServerIdentities
 
 __all__ = ["ConsumerSafeguards", "Screened"]
@@ -47,6 +48,7 @@ class ConsumerSafeguards:
         dedup_seconds = max(settings.inbox_retention, settings.retention)
         self._bookmarks = {group.key: Bookmark(consumer, group, store, settings, redis_id) for group in groups}
         self._undone = UndoneCheck(store, self._bookmarks, groups, servers.databases, redis_id, dedup_seconds)
+        self.missing_events = MissingEvents(database, settings, consumer.name)
         self._repaired = RepairedEntries(consumer, GroupStore(database, consumer.stream.name), dedup_seconds)
 
     # Called by the shard reader. ``key`` is the shard key.
@@ -58,8 +60,11 @@ class ConsumerSafeguards:
     def must_resume(self, key: str) -> bool:
         return self._bookmarks[key].is_suspect
 
-    async def save_offset(self, key: str) -> None:
-        await self._bookmarks[key].advance_or_verify()
+    def offset(self, key: str) -> str:
+        return self._bookmarks[key].position
+
+    async def save_offset(self, key: str, limit: Callable[[], str]) -> None:
+        await self._bookmarks[key].advance_or_verify(limit)
 
     # Called inside a transaction, from any thread.
 

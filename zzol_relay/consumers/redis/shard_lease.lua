@@ -10,6 +10,8 @@
 --       4 the shard's metadata hash (birth, format)
 --       5 the group's commit watermark (see consumers/data_loss/bookmark.py)
 --       6 take, keep: the members whose database wasn't up within the last lease period (scored like 3)
+--         ack: the delivery counts of entries that the stream no longer has (see store_deliveries.lua)
+--         create, read, head, settle, oldest: the group's tally (see below)
 -- ARGV  1 action  2 member token  3 lease number, counted by the member  4 onward: the action's arguments
 --
 -- create(group, start ID, [time in ms])
@@ -20,7 +22,14 @@
 -- keep(lease in ms, shard number, database connectivity, generation)
 --   Renew this lease. Return {ours, due, generation}.
 -- read(group, member name, count, generation)
---   Return {1, new entries}, or {0} if the lease has ended.
+--   Return {1, new entries}, or {0} if the lease has ended. Return {2} and read nothing if unread entries may have been
+--   removed from the stream, until the member has called settle.
+-- head(group)
+--   Return {the stream's lowest ID, or its next if it is empty; 1 if it is empty; the number of removed entries; the
+--   group's first unread ID; how many unread entries were removed, or -1 if that is unknown; 1 if the tally is from this
+--   generation; the server time in ms}.
+-- settle(group, generation, lowest ID, number of removed entries)
+--   Note that the member has dealt with the removed entries that head reported.
 -- ack(group, generation, watermark, watermark TTL in ms, IDs...)
 --   Acknowledge the entries and store the watermark, unless the generation has changed.
 -- oldest(group)
@@ -45,9 +54,14 @@
 --
 -- The generation changes when Redis is flushed, restarted or replaced. This invalidates the lease, even if a restored
 -- copy of the data still contains it. An entry ID from another generation may be missing or refer to a different event.
+--
+-- The tally counts the stream's entries before the group's first unread ID. It is valid only while the group is at the
+-- position stored with it. Redis's own "entries-read" can't replace it, because it is wrong after a restart or a trim.
 
+-- include entry_ids.lua
 -- include formats.lua
 
+local TALLY_TTL_MS = 30 * 24 * 3600 * 1000
 local action, token = ARGV[1], ARGV[2]
 local refusal = unknown_format(KEYS[4], redis.pcall('HGET', KEYS[4], 'format'))
 if refusal and action ~= 'give' and action ~= 'leave' then
@@ -81,6 +95,7 @@ if action == 'create' then
   if reply.err then
     return not reply.err:find('BUSYGROUP') and reply
   end
+  redis.call('DEL', KEYS[6])
   return start
 end
 
@@ -99,19 +114,73 @@ if action == 'ack' then
   if ARGV[6] ~= '' then
     redis.call('SET', KEYS[5], ARGV[6], 'PX', ARGV[7])
   end
+  if #ARGV > 7 and redis.call('TYPE', KEYS[6]).ok == 'hash' then
+    redis.call('HDEL', KEYS[6], unpack(ARGV, 8))
+  end
   return #ARGV > 7 and redis.call('XACK', KEYS[1], ARGV[4], unpack(ARGV, 8))
 end
 
+local function by_name(reply)
+  local info = {}
+  for i = 1, #reply, 2 do
+    info[reply[i]] = reply[i + 1]
+  end
+  return info
+end
+
 local function last_read(name)
-  for _, group in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
-    local info = {}
-    for i = 1, #group, 2 do
-      info[group[i]] = group[i + 1]
-    end
+  for _, group in ipairs(redis.pcall('XINFO', 'GROUPS', KEYS[1])) do
+    local info = by_name(group)
     if info['name'] == name then
       return info['last-delivered-id']
     end
   end
+end
+
+local function id_after(id)
+  local ms, number = string.match(id, '^(%d+)-(%d+)$')
+  return string.format('%s-%.0f', ms, number + 1)
+end
+
+local function read_head(name)
+  local info = by_name(redis.pcall('XINFO', 'STREAM', KEYS[1]))
+  local head = {position = last_read(name), last = info['last-generated-id'] or '0-0', added = info['entries-added'] or 0}
+  head.is_empty = not info['first-entry']
+  head.lowest = head.is_empty and id_after(head.last) or info['first-entry'][1]
+  head.removed = head.added - (info['length'] or 0)
+  head.tally = redis.call('GET', KEYS[6]) or ''
+  local position, count, unread, counted_in = string.match(head.tally, '^(%S+) (%d+) (%S+) (.*)$')
+  if position and position == head.position then
+    head.count, head.unread, head.is_current = tonumber(count), unread, counted_in == generation
+  else
+    head.unread = id_after(head.position or '0-0')
+  end
+  head.missed = 0
+  if head.removed > 0 and below(head.unread, head.lowest) then
+    head.missed = head.count and math.max(0, head.removed - head.count) or -1
+  end
+  return head
+end
+
+local function store_tally(head, position, count, unread)
+  local tally = string.format('%s %.0f %s %s', position, count, unread, generation)
+  if tally ~= head.tally then
+    redis.call('SET', KEYS[6], tally, 'PX', TALLY_TTL_MS)
+  end
+end
+
+if action == 'head' then
+  local head, now = read_head(ARGV[4]), redis.call('TIME')
+  local now_ms = now[1] * 1000 + math.floor(now[2] / 1000)
+  return {head.lowest, head.is_empty and 1 or 0, head.removed, head.unread, head.missed, head.is_current and 1 or 0, now_ms}
+end
+
+if action == 'settle' then
+  local head = read_head(ARGV[4])
+  if ARGV[5] == generation and head.position and not below(ARGV[6], head.unread) then
+    store_tally(head, head.position, ARGV[7], ARGV[6])
+  end
+  return {0}
 end
 
 if action == 'oldest' or action == 'again' then
@@ -120,9 +189,8 @@ if action == 'oldest' or action == 'again' then
     return pending
   end
   if action == 'oldest' then
-    local ms, number = string.match(last_read(ARGV[4]), '^(%d+)-(%d+)$')
     local now = redis.call('TIME')
-    return {pending[2] or string.format('%s-%.0f', ms, number + 1), now[1] * 1000 + math.floor(now[2] / 1000)}
+    return {pending[2] or read_head(ARGV[4]).unread, now[1] * 1000 + math.floor(now[2] / 1000)}
   end
   local ids = {}
   for i, entry in ipairs(redis.call('XRANGE', KEYS[1], ARGV[6], last_read(ARGV[4]), 'COUNT', ARGV[7])) do
@@ -137,8 +205,25 @@ if action == 'read' then
   if holder ~= lease or ARGV[7] ~= generation then
     return {0}
   end
+  local head = read_head(ARGV[4])
+  if head.position and head.missed ~= 0 then
+    return {2}
+  end
   local reply = redis.call('XREADGROUP', 'GROUP', ARGV[4], ARGV[5], 'COUNT', ARGV[6], 'STREAMS', KEYS[1], '>')
-  return {1, reply and reply[1][2] or {}}
+  local entries = reply and reply[1][2] or {}
+  local position = #entries > 0 and entries[#entries][1] or head.position
+  local count = head.count
+  if not below(position, head.last) then
+    count = head.added
+  elseif not below(head.lowest, head.unread) then
+    count = head.removed + #entries
+  elseif count then
+    count = count + #entries
+  end
+  if count then
+    store_tally(head, position, count, #entries > 0 and id_after(position) or head.unread)
+  end
+  return {1, entries}
 end
 
 if action == 'give' or action == 'leave' then

@@ -9,4 +9,5 @@
 7. ``server_sessions``: kills the database session of a handler that has timed out.
 8. ``replay_connection``: holds a webhook replay's locks while its request is in flight.
 9. ``committing_statements``: refuses the statements that would commit a handler's transaction.
+10. ``missing_events``: finds the outbox rows of entries that are missing from Redis.
 """

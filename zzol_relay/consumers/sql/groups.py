@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Collection
-from datetime import timedelta
 
 from sqlalchemy import Connection, delete, func, select
 
 from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
-from zzol_relay.base.database.row_status import Status
-from zzol_relay.base.events.entry_ids import added_at, entry_order
-from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.base.deployment.sql.instances import InstanceStore
+from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.consumers.sql.bookmarks import read_bookmarks
-from zzol_relay.recovery.losses.remedy import MAX_CLOCK_SKEW_SECONDS
 from zzol_relay.recovery.losses.shard_state import ShardState
 from zzol_relay.recovery.losses.sql.verification import read_progress
 
@@ -23,7 +19,7 @@ _PER_MILLISECOND = 1_000_000
 
 
 class GroupStore:
-    """The groups of one stream. A group's start offset is stored as a row of ``inbox_checkpoint``."""
+    """The groups of one stream. A group's start offset and horizon are stored as rows of ``inbox_checkpoint``."""
 
     def __init__(self, database: Database, stream: str) -> None:
         self._db = database
@@ -43,38 +39,39 @@ class GroupStore:
         """Return each consumer's committed offset, which is the oldest entry that it may still need from the shard."""
         return read_bookmarks(self._db, [key])[key]
 
-    def are_finished(self, consumer: Consumer, key: str, entry_ids: Collection[str]) -> dict[str, bool]:
-        """Return whether the consumer has handled or would ignore each entry. Omits those that the outbox lacks."""
-        outbox = self._db.tables.outbox.c
-        inbox = self._db.tables.inbox.c
-        times = [added_at(entry_id) for entry_id in entry_ids]
-        margin = timedelta(seconds=MAX_CLOCK_SKEW_SECONDS)
-        in_inbox = select(inbox.event_id).where(inbox.consumer == consumer.name, inbox.event_id == outbox.event_id)
-        query = select(outbox.stream_entry_id, outbox.event_type, in_inbox.exists()).where(
-            # Entry IDs have no index, so narrow the search by the time of publishing.
-            outbox.status == Status.PUBLISHED.value,
-            outbox.due_at.between(min(times) - margin, max(times) + margin),
-            outbox.stream_key == key,
-            outbox.stream_entry_id.in_(entry_ids),
-        )
-        ignores_other_types = consumer.unknown != "leave"
-        return {
-            entry_id: bool(is_handled) or (ignores_other_types and not consumer.handles(type_))
-            for entry_id, type_, is_handled in self._db.read("groups", query)
-        }
-
     def record_start(self, consumer: str, key: str, entry_id: str) -> None:
         """Record that the consumer started after this entry, and so skips everything up to and including it."""
+        self._record(consumer, self._row_channel(key), entry_id)
+
+    def record_horizon(self, consumer: str, key: str, entry_id: str) -> None:
+        """Record the lowest entry ID that a new group may ever fetch from the outbox."""
+        self._record(consumer, self._row_channel(key, "horizon"), entry_id)
+
+    def horizon(self, consumer: str, key: str) -> str:
+        """Return the ID from ``record_horizon``, or '' if there is none."""
+        chosen = select(self._t.c.last_sequence).filter_by(consumer=consumer, channel=self._row_channel(key, "horizon"))
+        rows = self._db.read("groups", chosen)
+        return "{}-{}".format(*divmod(rows[0].last_sequence, _PER_MILLISECOND)) if rows else ""
+
+    def declared_consumers(self, heartbeat_interval: float) -> set[str]:
+        """Return the stream's consumers that any running process declares."""
+        running = [each for each in InstanceStore(self._db).all() if not each.is_silent(heartbeat_interval)]
+        declared = (item for each in running for item in each.heartbeat.declared.consumers.items())
+        return {name for name, consumer in declared if consumer.stream == self._stream}
+
+    def _record(self, consumer: str, channel: str, entry_id: str) -> None:
         t = self._t
         milliseconds, number = entry_order(entry_id)
         position = milliseconds * _PER_MILLISECOND + min(number, _PER_MILLISECOND - 1)
-        row = {"consumer": consumer, "channel": self._row_channel(key)}
+        row = {"consumer": consumer, "channel": channel}
 
         def work(connection: Connection) -> None:
             connection.execute(delete(t).filter_by(**row))
             # The position may not fit the column: other programs may choose entry IDs that aren't timestamps.
             if 0 < position < 2**63:
-                connection.execute(t.insert().values(**row, last_sequence=position, updated_at=utc_now()))
+                # Processes that start together may both get here.
+                insert = t.insert().prefix_with("OR IGNORE" if self._db.is_sqlite else "IGNORE")
+                connection.execute(insert.values(**row, last_sequence=position, updated_at=utc_now()))
 
         self._db.run("groups", work)
 
@@ -92,5 +89,5 @@ class GroupStore:
         latest = select(func.max(c.last_sequence)).where(c.consumer == consumer, in_any_shard)
         return int(connection.execute(latest).scalar() or 0) // _PER_MILLISECOND, _PER_MILLISECOND
 
-    def _row_channel(self, key: str) -> str:
-        return f"{self._stream}/start-{zlib.crc32(key.encode()):08x}"
+    def _row_channel(self, key: str, kind: str = "start") -> str:
+        return f"{self._stream}/{kind}-{zlib.crc32(key.encode()):08x}"

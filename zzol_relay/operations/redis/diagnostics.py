@@ -54,15 +54,11 @@ class ShardInfo:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Deleted:
-    """The entries that were deleted from the shard ``key`` before a consumer had handled them.
-
-    ``since`` is the Unix timestamp of the oldest one.
-    """
+    """The entries that were deleted from the shard ``key`` before a consumer had finished them, and are lost."""
 
     consumer: str
     key: str
     count: int
-    since: float
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -304,13 +300,10 @@ def _deleted(client: redis.Redis, shards: Sequence[ShardInfo]) -> Iterator[Delet
     groups = [(shard.key, group.name) for shard in shards for group in shard.groups]
     pipeline = client.pipeline(transaction=False)
     for key, name in groups:
-        pipeline.zrange(ShardKeys(key).deleted(name), 0, 0, withscores=True)
-    for (key, name), oldest in zip(groups, pipeline.execute(raise_on_error=False), strict=True):
-        if isinstance(oldest, list) and oldest:
-            ((_, since_ms),) = oldest
-            # An application's ACL allows ZRANGE, but not ZCARD.
-            count = len(cast("list[str]", client.zrange(ShardKeys(key).deleted(name), 0, -1)))
-            yield Deleted(name, key, count=count, since=since_ms / 1000)
+        pipeline.zrange(ShardKeys(key).deleted(name), 0, -1)
+    for (key, name), records in zip(groups, pipeline.execute(raise_on_error=False), strict=True):
+        if isinstance(records, list) and records:
+            yield Deleted(name, key, count=sum(int(each.partition(" ")[2] or 1) for each in records))
 
 
 def _facts(

@@ -129,10 +129,11 @@ class ShardMover(Fences):
         groups = []
         if kind != "none":
             (newest, trimmed), groups = self.ask(key, ("EVAL", _COUNTS, 1, key), ("XINFO", "GROUPS", key))
-        done = {
-            name: not group.pending and entry_order(group.last_read) >= entry_order(newest)
-            for name, group in group_infos(groups).items()
-        }
+        done = {}
+        for name, group in group_infos(groups).items():
+            fetching, tally = self.ask(key, ("GET", ShardKeys(key).fetching(name)), ("GET", ShardKeys(key).tally(name)))
+            needs_outbox = fetching is not None or (not newest and _has_missed_entries(tally, group.last_read, trimmed))
+            done[name] = not needs_outbox and not group.pending and entry_order(group.last_read) >= entry_order(newest)
         return ShardView(
             epoch=epoch,
             last_id=last_id,
@@ -252,6 +253,14 @@ local reply, found = redis.call('XINFO', 'STREAM', KEYS[1]), {}
 for i = 1, #reply, 2 do found[reply[i]] = reply[i + 1] end
 return {found['last-entry'] and found['last-entry'][1] or '', found['entries-added'] - found['length']}
 """
+
+
+def _has_missed_entries(tally: str | None, last_read: str, removed: int) -> bool:
+    """Return whether a group's tally shows that more entries were removed than the group has passed."""
+    if tally is None:
+        return False
+    position, passed, *_ = tally.split()
+    return position == last_read and int(passed) < removed
 
 
 def _read_plan(stored: str | None) -> ReshardPlan | None:

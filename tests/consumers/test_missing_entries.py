@@ -1,0 +1,317 @@
+"""A consumer fetches events from the outbox if their entries left Redis too early, and reports those it can't fetch."""
+
+# ruff: noqa: F811
+
+import asyncio
+import time
+from contextlib import closing
+
+import pytest
+
+from tests.support.backend import SECRET, Backend
+from tests.support.consumer_losses import quick, shop  # noqa: F401 - fixtures
+from tests.support.consumers import KEY, entry_ids, group_is_done, inbox, order, pending, wait_until_reading, write
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.outbox import column, execute
+from tests.support.waiting import wait_until
+from zzol_relay import RelayError, RetryLater
+from zzol_relay.app.internals import process_of
+from zzol_relay.base.events.entry_ids import entry_order
+from zzol_relay.consumers.data_loss import fetcher
+from zzol_relay.consumers.sql.bookmarks import read_bookmarks
+from zzol_relay.telemetry import ConsumerFailed, ConsumerHandled
+from zzol_relay.testing import run_consumers
+
+pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("effects", "quick")]
+
+DELETED = f"{KEY}:group:billing:deleted"
+FETCHING = f"{KEY}:group:billing:fetching"
+
+
+def postpone(session, event):
+    raise RetryLater("the service is down", after=0.1)
+
+
+def findings(relay):
+    return [finding for finding in relay.diagnose() if finding.name == "deleted:billing"]
+
+
+def trim(here, keep=0):
+    here.work()
+    here.redis.xtrim(KEY, maxlen=keep, approximate=False)
+
+
+def bookmark(here):
+    return entry_order(read_bookmarks(process_of(here.app).database, [KEY])[KEY]["billing"])
+
+
+@pytest.fixture
+def here(shop, effects):
+    """An application whose consumer has handled A's event 0, and is now stopped."""
+    here = shop()
+    first = here.consume()
+    here.record("A", [0])
+    effects.wait_for(1)
+    here.finish()
+    first.stop()
+    return here
+
+
+@pytest.mark.parametrize("keep", [0, 2])
+def test_unread_events_are_handled_in_order_as_live_events(here, effects, keep):
+    here.record("B", [1])
+    here.record(None, [1])
+    here.record("A", [1, 2, 3, 4])
+    trim(here, keep)
+    here.record("A", [5])
+    flags = set()
+
+    def handle(session, event):
+        flags.add((event.replayed, event.gap))
+        write(session, event)
+
+    relay = here.consume(handle)
+    effects.wait_for(8)
+    assert (effects.of("A"), effects.of("B"), effects.of(None)) == ([0, 1, 2, 3, 4, 5], [1], [1])
+    assert flags == {(False, False)}
+    assert not findings(relay)
+
+
+def test_a_running_consumer_notices_a_trim(here, effects):
+    def handle(session, event):
+        (postpone if is_down else write)(session, event)
+
+    is_down = True
+    here.consume(handle, consumer_capacity=2)
+    for channel in "BCDEFG":
+        here.record(channel, [1, 2])
+    wait_until(lambda: pending(here.redis))
+    trim(here)
+    is_down = False
+    effects.wait_for(13)
+    assert [effects.of(channel) for channel in "BCDEFG"] == [[1, 2]] * 6
+
+
+@pytest.mark.extended
+def test_a_backlog_larger_than_the_buffer_and_one_search_is_fetched(here, effects, monkeypatch):
+    monkeypatch.setattr(fetcher, "_MAX_EVENTS", 7)
+    here.record("A", range(1, 40))
+    trim(here)
+    relay = here.consume(consumer_capacity=4, consumer_channel_capacity=2)
+    effects.wait_for(40)
+    assert effects.of("A") == list(range(40))
+    assert not findings(relay)
+
+
+@pytest.mark.parametrize("command", ["XTRIM", "XDEL"])
+def test_events_that_were_read_but_not_handled_are_fetched(here, effects, command):
+    old = here.consume(postpone)
+    here.record("A", [1, 2, 3])
+    wait_until(lambda: len(pending(here.redis)) == 3)
+    here.work()
+    here.redis.execute_command(command, KEY, *(["MAXLEN", 0] if command == "XTRIM" else entry_ids(here.redis)[1:]))
+    old.stop()
+    new = here.consume()
+    here.record("A", [4])
+    effects.wait_for(5)
+    assert effects.of("A") == [0, 1, 2, 3, 4]
+    assert not findings(new)
+
+
+@pytest.mark.extended
+def test_events_that_redis_lost_are_fetched_without_a_worker(here, effects):
+    here.record("A", [1, 2])
+    here.record("B", [1])
+    here.work()
+    here.redis.flushall()
+    here.consume()
+    effects.wait_for(4)
+    # The repair resends the same events.
+    here.record("A", [3])
+    here.finish()
+    assert (effects.of("A"), effects.of("B")) == ([0, 1, 2, 3], [1])
+
+
+def test_a_restart_keeps_a_fetched_events_backoff_and_attempts(here, effects, facts):
+    calls = []
+
+    def handle(session, event):
+        if event.data == 1:
+            calls.append(time.monotonic())
+            raise ValueError("a bug")
+        write(session, event)
+
+    options = {"max_attempts": 2, "retry_delay": 2, "retry_delay_max": 2}
+    here.record("A", [1, 2])
+    trim(here)
+    here.record("B", [7])
+    old = here.consume(handle, declare=options, heartbeat_interval=0.1)
+    wait_until(lambda: old.facts.of(ConsumerFailed) and effects.of("B") and group_is_done(here.redis))
+    saved = "SELECT MAX(updated_at) FROM zzol_inbox_checkpoint WHERE channel LIKE 'bookmark/%'"
+    before = column(here.engine, saved)
+    here.record("B", [8])
+    wait_until(lambda: column(here.engine, saved) != before)
+    old.stop()
+    assert len(calls) == 1
+
+    new = here.consume(handle, declare=options)
+    wait_until(lambda: effects.of("A") == [0, 2])
+    assert len(calls) == 2
+    assert calls[1] - calls[0] >= 1
+    assert [letter.channel for letter in new.consumer_dead_letters.list()] == ["orders:A"]
+
+
+def test_the_cleanup_keeps_the_rows_of_unfinished_events(here, effects):
+    def clean_up():
+        execute(here.engine, "UPDATE zzol_outbox_event SET due_at = due_at - INTERVAL 2 DAY")
+        here.worker.cleanup()
+        execute(here.engine, "UPDATE zzol_outbox_event SET due_at = due_at + INTERVAL 2 DAY")
+        return column(here.engine, "SELECT sequence FROM zzol_outbox_event WHERE channel = 'orders:A' ORDER BY id")
+
+    here.record("A", [1, 2])
+    trim(here)
+    here.record("B", [1])
+    old = here.consume(lambda session, event: (postpone if event.key == "A" else write)(session, event))
+    effects.wait_for(2)
+    here.finish()
+    old.stop()
+    here.work()
+    assert clean_up() == [2, 3]
+    here.consume(heartbeat_interval=0.1)
+    effects.wait_for(4)
+    wait_until(lambda: not clean_up())
+
+
+@pytest.mark.extended
+def test_a_webhook_gets_them(shop):
+    here = shop(webhook_secret=SECRET)
+    with closing(Backend()) as backend:
+        backend.start()
+
+        def start():
+            relay = here.make()
+            relay.webhook("billing", stream="orders", url=backend.url)
+            return relay.start()
+
+        first = start()
+        wait_until_reading(here.redis)
+        first.stop()
+        here.record("A", [1, 2, 3])
+        trim(here)
+        here.record("A", [4])
+        start()
+        wait_until(lambda: len(backend.accepted) >= 4)
+        assert backend.of("orders:A") == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("name", ["billing", "audit"], ids=["recreated", "new"])
+def test_a_new_group_fetches_no_history(here, effects, name):
+    here.record("A", [1, 2])
+    here.redis.xgroup_destroy(KEY, "billing")
+    trim(here)
+    for number in (1, 2):
+        relay = here.consume(name=name)
+        here.record("B", [number])
+        wait_until(lambda number=number: number in effects.of("B"))
+        relay.stop()
+    assert effects.of("A") == [0]
+    assert not here.redis.keys("*:deleted")
+
+
+@pytest.mark.extended
+def test_a_new_type_fetches_no_history(here, effects):
+    old = here.consume(declare={"types": ["other"]}, heartbeat_interval=0.1)
+    here.record("A", [1])
+    here.record(None, [1])
+    here.finish()
+    wait_until(lambda: bookmark(here) > entry_order(entry_ids(here.redis)[-1]))
+    old.stop()
+    trim(here)
+    here.consume()
+    here.record("A", [2])
+    wait_until(lambda: 2 in effects.of("A"))
+    assert effects.all() == [("A", 0), ("A", 2)]
+
+
+@pytest.mark.parametrize("was_read", [True, False])
+def test_what_the_outbox_lacks_is_a_critical_finding(here, effects, was_read):
+    old = here.consume(postpone) if was_read else None
+    here.app.publish_sync(order("B", 1))
+    here.record("A", [1, 2])
+    if old:
+        wait_until(lambda: len(pending(here.redis)) == 3)
+        old.stop()
+    trim(here)
+    execute(here.engine, "DELETE FROM zzol_outbox_event WHERE sequence = 3")
+    new = here.consume()
+    effects.wait_for(2)
+    wait_until(lambda: sum(fact.lost for fact in new.facts.of(ConsumerHandled)) == 2)
+    (finding,) = findings(new)
+    assert (finding.level, finding.problem[:8]) == ("critical", "2 events")
+    assert 0 < here.redis.ttl(DELETED) <= 24 * 3600
+
+
+@pytest.mark.parametrize("is_acknowledged", [True, False])
+def test_handled_entries_cause_no_alarm(here, effects, is_acknowledged):
+    if not is_acknowledged:
+        # This is what a process leaves behind if it is killed between its commit and the acknowledgment.
+        here.redis.xclaim(KEY, "billing", "killed", 0, entry_ids(here.redis), force=True)
+    trim(here)
+    new = here.consume()
+    here.record("A", [1])
+    effects.wait_for(2)
+    here.finish()
+    assert not findings(new)
+    assert inbox(here.engine) == {"applied": 2}
+
+
+@pytest.mark.extended
+def test_a_report_that_cannot_be_stored_stops_nothing(here, effects, caplog):
+    here.redis.set(DELETED, "of another program")
+    here.app.publish_sync(order("B", 1))
+    trim(here)
+    here.consume()
+    here.record("B", [2])
+    effects.wait_for(2)
+    assert "the outbox lacks them" in caplog.text
+
+
+@pytest.mark.extended
+def test_a_healthy_consumer_does_not_search_the_outbox(here, effects, monkeypatch):
+    here.consume()
+    here.record("A", [1])
+    effects.wait_for(2)
+    searches = []
+    search = fetcher.OutboxFetcher.search
+    monkeypatch.setattr(fetcher.OutboxFetcher, "search", lambda *given: searches.append(given) or search(*given))
+    for number in range(2, 6):
+        trim(here)
+        here.record("A", [number])
+        effects.wait_for(number + 1)
+    assert not searches
+
+
+@pytest.mark.extended
+def test_resharding_waits_for_a_stopped_consumer_to_fetch(here, effects):
+    here.record("A", [1])
+    trim(here)
+    with pytest.raises(RelayError, match="billing"):
+        here.app.reshard("orders", 2, timeout=0.5)
+    here.consume()
+    here.app.reshard("orders", 2)
+    assert effects.of("A") == [0, 1]
+
+
+@pytest.mark.extended
+def test_the_test_helper_waits_for_them(here, effects):
+    def slowly(session, event):
+        time.sleep(0.1)
+        write(session, event)
+
+    here.record("A", [1, 2, 3])
+    trim(here)
+    relay = here.make()
+    relay.consumer("billing", stream="orders")(slowly)
+    asyncio.run(run_consumers(relay))
+    assert effects.of("A") == [0, 1, 2, 3]
+    assert not here.redis.exists(FETCHING)

@@ -1,0 +1,247 @@
+"""Fetch recorded events from the outbox if their entries left Redis before the consumer had handled them.
+
+Entries leave through XTRIM or XDEL, or in a data loss that no repair makes up for. A fetched event keeps the ID of its
+entry, and goes through the lanes like any other, ahead of all newer entries. There are two cases:
+
+- The group had read the entry. Its ID is still in the pending list, and only its content is loaded from the outbox.
+- The group hadn't read it. The shard reader calls ``search`` after taking a lease, and whenever Redis refuses to read
+  past such entries. They can't be added to the pending list, so this process keeps their IDs and holds the bookmark
+  back. The next lease holder then finds the unfinished ones again, and the cleanup keeps their rows.
+
+Nothing is fetched from before the group's *horizon*, which is where the stream began when the group was created.
+
+A repair may be resending the same events. That is harmless, because the inbox deduplicates them. However, an event
+whose predecessor is being resent is left to the repair too, or it would overtake that predecessor.
+
+An entry that has no outbox row, such as a direct event, can't be recovered. It is reported to ``status``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import bisect
+import dataclasses
+import heapq
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+
+from zzol_relay.base.background.thread_pool import ThreadPool
+from zzol_relay.base.batches import batched
+from zzol_relay.base.database.connections.errors import log_failure
+from zzol_relay.base.events.entry_ids import entry_order, id_before
+from zzol_relay.base.log import get_logger
+from zzol_relay.base.redis.entry import Entry
+from zzol_relay.base.telemetry import ConsumerHandled
+from zzol_relay.consumers.context import ConsumerContext
+from zzol_relay.consumers.redis.group import Group, Received, StreamHead
+from zzol_relay.consumers.sql.missing_events import MissingEvent, MissingEvents
+from zzol_relay.recovery.losses.shard_state import id_after, later
+
+_log = get_logger("zzol_relay.consumer")
+
+_MAX_EVENTS = 250_000
+"""How many events one pass over the outbox finds. The next pass waits until fewer than this are unfinished."""
+_ROWS_PER_QUERY = 200
+_POLL_SECONDS = 0.1
+
+
+@dataclasses.dataclass(slots=True)
+class _Search:
+    """The progress of one call to ``search``."""
+
+    head: StreamHead
+    unread_found: int = 0
+    left_to_repair: set[str] = dataclasses.field(default_factory=set)
+    """Channels whose remaining events must wait for a predecessor."""
+
+
+class OutboxFetcher:
+    """Fetches one shard's missing events. ``report_alive`` is called during long searches. Not thread-safe."""
+
+    def __init__(
+        self, context: ConsumerContext, group: Group, events: MissingEvents, report_alive: Callable[[], None]
+    ) -> None:
+        self._context = context
+        self._group = group
+        self._events = events
+        self._report_alive = report_alive
+        self._thread = ThreadPool("fetcher")
+        self._log_fields = {"consumer": group.name, "stream_key": group.key}
+        self._unfinished: dict[str, bytes] = {}
+        """The event ID of each unfinished entry that ``search`` has found."""
+        self._sorted_ids: list[str] = []
+        """The keys of ``_unfinished`` in order, along with some finished ones."""
+        self._looked_up: dict[str, bytes] = {}
+        """The event IDs of the entries in ``_looked_up_range``, which excludes its end."""
+        self._looked_up_range = ("", "")
+        self._is_marked: bool | None = None
+        self._marking = asyncio.Lock()
+
+    @property
+    def count(self) -> int:
+        return len(self._unfinished)
+
+    @property
+    def is_full(self) -> bool:
+        return len(self._unfinished) >= _MAX_EVENTS
+
+    def oldest(self) -> str:
+        """Return the lowest unfinished ID that ``search`` has found, or '' if there is none."""
+        ids = self._sorted_ids
+        del ids[: next((index for index, id_ in enumerate(ids) if id_ in self._unfinished), len(ids))]
+        return ids[0] if ids else ""
+
+    def reset(self) -> None:
+        """Forget everything that was found under an earlier lease."""
+        self._unfinished = {}
+        self._sorted_ids = []
+        self._looked_up = {}
+        self._looked_up_range = ("", "")
+        self._is_marked = None
+
+    async def finished(self, received: Iterable[Received]) -> None:
+        if not self._unfinished:
+            return
+        for one in received:
+            if one.generation == self._group.generation:
+                self._unfinished.pop(one.id, None)
+        await self.update_mark()
+
+    async def update_mark(self) -> None:
+        """Tell ``reshard`` and ``run_consumers`` whether any fetched events are unfinished."""
+        async with self._marking:
+            is_fetching = bool(self._unfinished)
+            if self._is_marked != is_fetching:
+                await self._group.set_fetching(is_fetching)
+                self._is_marked = is_fetching
+
+    async def search(self, first: str, head: StreamHead) -> AsyncIterator[list[str]]:
+        """Yield the IDs of the missing entries from ``first`` onward that the consumer needs, in sorted runs."""
+        search = _Search(head)
+        if head.missed:
+            await self._wait_for_markings()
+        while entry_order(first) < entry_order(head.missing_below):
+            rows, first = await self._find(first, head.missing_below, head.now_ms)
+            needed = await self._select_needed(rows, search)
+            if needed:
+                self._unfinished |= needed
+                self._sorted_ids = sorted(self._unfinished, key=entry_order)
+                await self.update_mark()
+                _log.warning(
+                    "entries are missing from Redis; fetching their events from the outbox",
+                    extra={**self._log_fields, "entries": len(needed)},
+                )
+                yield list(needed)
+        if (lost := (head.missed or 0) - search.unread_found) > 0:
+            self._context.observe(ConsumerHandled(self._group.name, applied=0, lost=lost))
+            await self._report([f"{head.lowest} {lost}"], lost)
+
+    def ids_between(self, first: str, last: str, count: int) -> list[str]:
+        """Return the first ``count`` unfinished IDs that ``search`` has found from ``first`` to ``last``."""
+        ids = self._sorted_ids
+        start = bisect.bisect_left(ids, entry_order(first), key=entry_order)
+        end = bisect.bisect_right(ids, entry_order(last), key=entry_order)
+        found: list[str] = []
+        for index in range(start, end):
+            if len(found) == count:
+                break
+            if ids[index] in self._unfinished:
+                found.append(ids[index])
+        return found
+
+    async def complete(self, received: Sequence[Received], is_handled: Callable[[str], bool]) -> list[Received]:
+        """Give the entries that Redis no longer has their content, and report those that the outbox lacks too."""
+        missing = [one.id for one in received if one.entry is None]
+        if not missing:
+            return list(received)
+        event_ids = {id_: self._unfinished[id_] for id_ in missing if id_ in self._unfinished}
+        pending = await self._group.still_pending([id_ for id_ in missing if id_ not in event_ids])
+        needed = [*event_ids, *pending]
+        for id_ in sorted(pending, key=entry_order):
+            if event_id := await self._look_up(id_, later(*pending)):
+                event_ids[id_] = event_id
+        fields = await self._thread.run(self._events.fields, list(event_ids.values())) if event_ids else {}
+        entries = {id_: Entry(id_, fields[event_id]) for id_, event_id in event_ids.items() if event_id in fields}
+        if lost := [id_ for id_ in needed if id_ not in entries and not is_handled(id_)]:
+            await self._report(lost, len(lost))
+        return [dataclasses.replace(one, entry=entries[one.id]) if one.id in entries else one for one in received]
+
+    async def _look_up(self, entry_id: str, highest_needed: str) -> bytes | None:
+        """Return the event ID of a pending entry. One search covers all later entries that were trimmed with it."""
+        first, end = map(entry_order, self._looked_up_range)
+        if not first <= entry_order(entry_id) < end:
+            head = await self._group.head()
+            await self._wait_for_markings()
+            rows, until = await self._find(entry_id, later(head.lowest, id_after(highest_needed)), head.now_ms)
+            found: dict[str, bytes] = {}
+            for some in batched(rows, _ROWS_PER_QUERY):
+                found |= {id_: event.event_id for id_, event in await self._describe(some)}
+            self._looked_up = found
+            self._looked_up_range = (entry_id, until)
+        return self._looked_up.get(entry_id)
+
+    async def _wait_for_markings(self) -> None:
+        """Give the publishers of the latest entries time to store their IDs, or the poller time to take over."""
+        settings = self._context.settings
+        deadline = time.monotonic() + settings.poller_delay + settings.claim_lease
+        now = await self._thread.run(self._events.now)
+        while time.monotonic() < deadline and await self._thread.run(self._events.has_unmarked, self._group.key, now):
+            self._report_alive()
+            await asyncio.sleep(_POLL_SECONDS)
+
+    async def _find(self, first: str, end: str, now_ms: int) -> tuple[list[tuple[str, int]], str]:
+        """Return the lowest (entry ID, row ID) pairs from ``first`` to before ``end``, and the ID where they end."""
+        pages = self._events.rows.find(self._group.key, id_before(first), end, now_ms)
+        rows: list[tuple[str, int]] = []
+        while (page := await self._thread.run(next, pages, None)) is not None:
+            self._report_alive()
+            rows += page.items()
+            if len(rows) > 2 * _MAX_EVENTS:
+                rows = heapq.nsmallest(_MAX_EVENTS, rows, key=_order_of)
+        rows.sort(key=_order_of)
+        if len(rows) < _MAX_EVENTS:
+            return rows, end
+        return rows[:_MAX_EVENTS], id_after(rows[_MAX_EVENTS - 1][0])
+
+    async def _describe(self, rows: Sequence[tuple[str, int]]) -> list[tuple[str, MissingEvent]]:
+        events = await self._thread.run(self._events.describe, [row_id for _, row_id in rows])
+        self._report_alive()
+        return [(entry_id, events[row_id]) for entry_id, row_id in rows if row_id in events]
+
+    async def _select_needed(self, rows: Sequence[tuple[str, int]], search: _Search) -> dict[str, bytes]:
+        row_ids = {row_id for _, row_id in rows}
+        needed = {}
+        for some in batched(rows, _ROWS_PER_QUERY):
+            for entry_id, event in await self._describe(some):
+                is_unread = entry_order(entry_id) >= entry_order(search.head.unread)
+                # An ignored event has no inbox row, and must stay ignored if the consumer has since added its type.
+                is_done = event.is_handled or (event.is_passed and not is_unread)
+                if not is_done:
+                    before = event.predecessor
+                    if before and before.row_id not in row_ids and _is_on_its_way(before.entry_id, search.head):
+                        search.left_to_repair.add(event.channel)
+                    if event.channel in search.left_to_repair:
+                        continue
+                    needed[entry_id] = event.event_id
+                search.unread_found += is_unread
+        return needed
+
+    async def _report(self, records: Sequence[str], count: int) -> None:
+        try:
+            is_new = bool(await self._group.note_deleted(records))
+        except Exception as error:
+            log_failure(_log, "could not record deleted entries for status", error, **self._log_fields)
+            is_new = True
+        if is_new:
+            _log.error(
+                "entries were deleted from Redis before this consumer had finished them, and the outbox lacks them",
+                extra={**self._log_fields, "entries": count},
+            )
+
+
+def _is_on_its_way(entry_id: str | None, head: StreamHead) -> bool:
+    return entry_id is None or entry_order(entry_id) >= entry_order(head.missing_below)
+
+
+def _order_of(row: tuple[str, int]) -> tuple[int, int]:
+    return entry_order(row[0])

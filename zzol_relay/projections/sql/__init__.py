@@ -1,1 +1,0 @@
-"""Database access for projections. ``trimmed_rows`` searches the outbox for events that Redis has trimmed."""
