@@ -15,15 +15,12 @@ LISTS = (
     "dead-letters list --consumers",
     "dead-letters list --stream room",
     "dead-letters audit",
-    "inbox-dead-letters list",
     "retries list",
     "undone list",
     "find --channel room:A",
-    "find --aggregate room:A",
 )
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_every_list_says_that_it_was_cut(producer, engine, database, database_url, redis_server):
     record(producer, engine, "A", 2)
     make_dead(engine)

@@ -31,7 +31,12 @@ def test_fields_of_an_entry():
         traceparent="00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01", latest="bob",
     )  # fmt: skip
     assert names(entry_fields(full, b"null", "x")) == [name for name, when in rows if when != "if sent again"]
-    assert [name for name, when in rows if when == "if sent again"] == ["formerids", "restored", "replay"]
+    assert [name for name, when in rows if when == "if sent again"] == [
+        "formerids",
+        "restored",
+        "restoredfrom",
+        "replay",
+    ]
 
 
 LIMITS = {

@@ -20,7 +20,7 @@ from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.operations.blocks import Blocks
 from zzol_relay.operations.formatting import parse_duration
 
-app = typer.Typer(help="List, add and lift the blocks (bans) that keep users out of hubs.", no_args_is_help=True)
+app = typer.Typer(help="List, add and lift blocks (bans) of users.", no_args_is_help=True)
 
 User = Annotated[str, typer.Argument(metavar="USER", show_default=False, help="The user ID, exactly as in tokens.")]
 Channel = Annotated[str | None, typer.Option(metavar="ROOM:ABCD", help="The block's channel. Default: everywhere.")]

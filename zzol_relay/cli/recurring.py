@@ -20,7 +20,7 @@ app = typer.Typer(help="List and retire recurring events.", no_args_is_help=True
 
 @app.command("list")
 def list_schedules(context: typer.Context, json: Json = False) -> None:
-    """List the recurring events, with their last and next occurrence in UTC."""
+    """List the recurring events, with their times in UTC."""
     with open_relay(options_of(context)) as relay:
         rows = [_row(each) for each in process_of(relay).tools.recurring.list()]
     if json:
@@ -38,7 +38,7 @@ def retire(
     type: Annotated[str, typer.Argument(metavar="TYPE", show_default=False, help="The schedule's event type.")],
     by: Actor = None,
 ) -> None:
-    """Forget a recurring event that you have removed from your code.
+    """Forget a recurring event that you have removed.
 
     This ends the warning that no process declares it. If it is declared again, it starts with its next occurrence. The
     exit code is 1 if there is no such schedule, or if a running process still declares it.

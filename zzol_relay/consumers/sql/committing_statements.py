@@ -1,7 +1,7 @@
 """Refuse the statements that would commit a handler's transaction, because a retry would repeat its earlier writes.
 
-A statement inside a stored procedure or a prepared statement is invisible here; ``transactions/savepoint.py`` detects
-its commit afterwards.
+A statement inside a stored procedure or a prepared statement is invisible here; ``consumers/transactions/savepoint.py``
+detects its commit afterwards.
 """
 
 from __future__ import annotations
