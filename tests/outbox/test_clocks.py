@@ -14,8 +14,11 @@ pytestmark = pytest.mark.usefixtures("relay_tables")
 
 FAKETIME = next(Path("/usr/lib").glob("**/faketime/libfaketimeMT.so.1"), None)
 WORKER = """
-    import os, sys, time
+    import os, sys, threading, time
     from zzol_relay import Relay
+
+    # Under libfaketime, time.sleep() fails with EINVAL. The relay calls it only after a lock conflict, so that is rare.
+    time.sleep = threading.Event().wait
 
     with Relay(os.environ["DATABASE_URL"], redis_url=os.environ["REDIS_URL"], poller_lease=1.0):
         for _ in sys.stdin:
