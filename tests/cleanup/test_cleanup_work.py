@@ -172,7 +172,7 @@ def test_each_page_of_ended_channels_reads_a_few_rows_for_each(engine):
 
     rooms = numbers(range(30_000))
     execute(engine, f"INSERT INTO zzol_outbox_channel SELECT CONCAT('room:', n), 1 FROM {rooms}")
-    in_use = f"SELECT n MOD 2, CONCAT('room:', n), 1, UTC_TIMESTAMP() FROM {rooms} WHERE n MOD 100 > 0"
+    in_use = f"SELECT n MOD 2, CONCAT('room:', n), 1, UTC_TIMESTAMP(), NULL, NULL FROM {rooms} WHERE n MOD 100 > 0"
     execute(engine, f"INSERT INTO zzol_inbox_checkpoint {in_use}")
     add_published(engine, "chat", 1000, hours=1)
     with removing_channels(engine) as (connection, find, remove):

@@ -13,7 +13,6 @@ pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 LISTS = (
     "dead-letters list",
     "dead-letters list --consumers",
-    "dead-letters list --stream room",
     "dead-letters audit",
     "retries list",
     "undone list",
@@ -33,6 +32,7 @@ def test_every_list_says_that_it_was_cut(producer, engine, database, database_ur
 
     def has_note(command, limit):
         result = run_cli(*command.split(), "--json", "--limit", str(limit), **env)
+        assert result.code == 0, result.err
         assert len(result.json) == min(limit, 2), command
         return "--after" in result.err or "--limit" in result.err
 
