@@ -19,7 +19,7 @@ from tests.support.outbox import execute, make_dead, record
 from tests.support.streams import statuses
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, DeadLetterFilter
-from zzol_relay.telemetry import ConsumerDeadLettered, DataLossDetected
+from zzol_relay.telemetry import ConsumerDeadLettered
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 
@@ -81,16 +81,6 @@ def test_a_replay_is_done_only_when_its_events_have_gone_through(producer, worke
     producer.dead_letters.replay(DeadLetterFilter())
     assert worker.run_once() == 1
     assert state() == "Done."
-
-
-@pytest.mark.extended
-def test_reports_of_lost_data_are_not_called_losses(producer, engine, make_relay, admin):
-    other = make_relay(engine, start=False)
-    for shard in range(30):
-        other._process.counters(DataLossDetected(f"zzol:{{room:{shard}}}", "restarted"))
-    other.beat()
-    wait_until(lambda: "Redis data losses detected</dt><dd>30" in admin.get("/").text)
-    assert "every process counts each affected shard" in admin.get("/").text
 
 
 def test_a_read_only_user_sees_everything_and_changes_nothing(producer, engine, visit):

@@ -2,14 +2,26 @@
 
 import html
 import re
+import uuid
 
 import pytest
 
-from tests.support.outbox import add_consumer_dead_letter
+from tests.support import outbox
+from tests.support.consumers import order, record
+from tests.support.outbox import add_consumer_dead_letter, execute
+from tests.support.waiting import wait_until
 from zzol_relay.base.reporting.history_counts import OUTBOX, Counts
+from zzol_relay.base.reporting.outages import Incident
 from zzol_relay.operations.sql.history import HistoryStore
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
+
+FAILURE = """
+    INSERT INTO zzol_relay_failure (event_id, consumer, stream_key, channel, event_type, status, attempts,
+        attempt_times, last_error, location, traceback, first_at, last_at, next_at)
+    VALUES (:event_id, 'billing', 'k', 's:A', 't', 'ENDED', 1, '', '', 'shop/pay.py:7 in <lambda>', '',
+        NOW(), NOW(), NOW())
+"""
 
 
 def store_hour(database, hours_ago, sources):
@@ -36,11 +48,12 @@ def test_each_period_shows_its_own_totals(database, admin):
 def test_a_cause_links_to_the_open_dead_letters_of_its_type(engine, database, admin):
     store_hour(database, 1, {"billing": Counts(0, 2, 1, {"KeyError: shop/pay.py in <lambda>": (2, 1)})})
     add_consumer_dead_letter(engine, 1, last_error="KeyError: wanted")
+    execute(engine, FAILURE, event_id=uuid.UUID(int=1).bytes)
     add_consumer_dead_letter(engine, 2, last_error="ValueError: unrelated")
     add_consumer_dead_letter(engine, 3, last_error="KeyError: unrelated", consumer="mail")
     page = admin.get("/history").text
     assert "shop/pay.py in &lt;lambda&gt;" in page
-    (link,) = re.findall(r'href="([^"]+)">Open dead letters', page)
+    (link,) = re.findall(r'href="([^"]+)">1 still open', page)
     letters = admin.get(html.unescape(link)).text
     assert "wanted" in letters
     assert "unrelated" not in letters
@@ -55,3 +68,52 @@ def test_the_worst_consumers_are_charted_and_the_others_link_to_their_charts(dat
     unknown = admin.get("/history?consumer=%3Cb%3Ex").text
     assert "Nothing recorded for this consumer" in unknown
     assert "<b>x" not in unknown
+
+
+def endings(page):
+    return re.findall(r">(\d+ (?:still open|being replayed|replayed|discarded|unknown))<", page)
+
+
+@pytest.mark.extended
+def test_a_cause_shows_how_its_dead_letters_ended(start_consumer, engine, admin):
+    broken = [True]
+
+    def handle(session, event):
+        if broken:
+            raise LookupError("the provider answered HTTP 503")
+
+    relay = start_consumer(handle, max_attempts=1)
+    record(relay, engine, [order(key, 1) for key in "ABCDEF"])
+
+    def page():
+        relay._process.history.run_once(force=True)
+        return admin.get("/history").text
+
+    wait_until(lambda: endings(page()) == ["6 still open"])
+    broken.clear()
+    numbers = [letter.id for letter in relay.consumer_dead_letters.list()]
+    relay.consumer_dead_letters.replay(numbers[:3])
+    relay.consumer_dead_letters.discard(numbers[3:5])
+    wait_until(lambda: endings(page()) == ["2 discarded", "3 replayed", "1 still open"])
+    assert "the provider answered HTTP 503" in page()
+    execute(engine, "DELETE FROM zzol_inbox_dead_letter WHERE status = 'DONE'")
+    assert endings(page()) == ["2 discarded", "1 still open", "3 unknown"]
+
+
+def test_the_outbox_shows_how_its_dead_letters_ended(producer, engine, database, admin):
+    events = outbox.record(producer, engine, count=4)
+    outbox.make_dead(engine)
+    store_hour(database, 0, {OUTBOX: Counts(0, 4, 4)})
+    producer.dead_letters.discard([event.event_id for event in events[:2]])
+    producer.dead_letters.replay([events[2].event_id])
+    assert endings(admin.get("/history").text) == ["2 discarded", "1 replayed", "1 still open"]
+
+
+def test_an_outage_that_spans_two_hours_is_one_incident(database, admin):
+    store = HistoryStore(database)
+    hour = int(store.now() // 3600)
+    start = hour * 3600
+    store.replace(hour - 1, None, {}, [Incident(start - 20, start - 1)])
+    store.replace(hour, None, {}, [Incident(start - 20, start + 12), Incident(start + 13, start + 13, True)])
+    page = admin.get("/history").text
+    assert (re.findall(r'"Unavailable for">([^<]+)', page), page.count("Redis lost data")) == (["32 s"], 1)

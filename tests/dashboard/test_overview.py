@@ -43,11 +43,11 @@ def beat(database, name, **counters):
 def test_events_from_before_the_dashboard_was_opened_are_measured(database, visit):
     ages = [0] * (len(AGE_BOUNDS) + 1)
     ages[AGE_BOUNDS.index(0.01)] = 50
-    beat(database, "box", ages={"after_commit": ages})
+    beat(database, "box", ages={"after_commit": ages}, age_seconds=0.4)
     visitor = visit()
     visitor.log_in()
     page = visitor.get("/").text
-    assert figure(page, "Publish latency") == "7.5 ms"
+    assert figure(page, "Publish latency") == "≈ 7.5 ms"
     assert "since the processes started" in page
 
 
@@ -241,7 +241,7 @@ def test_the_figures_of_a_consumer_are_those_of_all_its_processes(database, engi
     stopped, running = map(text_of, table.partition("</tbody>")[0].split("<tr>")[2:])
     assert stopped == "billing not running 0 - - - - 1 2"
     assert "2 replays waiting" in page
-    assert running == "mail 4 slow calls 3 30.0 8 80 ms 98 ms 0 0"
+    assert running == "mail 4 slow calls 3 30.0 8 80 ms 80 ms 0 0"
     assert "of-one in process one. It is currently at shop/mail.py:7 in send. This is the oldest of 4 slow" in page
 
 

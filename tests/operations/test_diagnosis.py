@@ -1,5 +1,6 @@
 """What is wrong with a deployment and what to do, and its rates and latencies, decided from samples of its state."""
 
+import random
 from datetime import datetime
 
 import pytest
@@ -176,19 +177,36 @@ def test_unknown_heartbeats_of_other_releases_are_ignored(counters):
 
 def test_quantiles_lie_within_their_bucket():
     counts = [0] * (len(AGE_BOUNDS) + 1)
-    assert quantile(counts, 0.5) is None
+    assert quantile(counts, 0.5, 0.0) is None
     counts[1] = 100
-    assert quantile(counts, 0.5) == pytest.approx(0.00075)
+    assert quantile(counts, 0.5, 0.09) == pytest.approx(0.00075)
     counts[3] = 100
-    assert quantile(counts, 0.99) == pytest.approx(0.002 + 0.003 * 0.98)
+    assert quantile(counts, 0.99, 0.6) == pytest.approx(0.002 + 0.003 * 0.98)
     counts[-1] = 1000
-    assert quantile(counts, 0.99) == AGE_BOUNDS[-1]
+    assert quantile(counts, 0.99, 1e6) == AGE_BOUNDS[-1]
+
+
+def test_no_quantile_exceeds_the_largest_value():
+    def estimate(ages, fraction):
+        counters = Counters()
+        counters(Published("poller", (), tuple(ages)))
+        histograms, seconds = counters.publish_ages()
+        trends = Trends()
+        trends.feed(0.0, [instance(age=0.0, ages=histograms, age_seconds=seconds)])
+        return quantile(trends.ages_since_start(), fraction, trends.age_seconds(since_start=True))
+
+    assert [estimate([33.0] * 10, fraction) for fraction in (0.5, 0.99)] == [33.0, 33.0]
+    assert 32.9 < estimate([0.0015] * 100 + [33.0] * 10, 0.99) <= 33.0
+    chance = random.Random(1)
+    for _ in range(200):
+        ages = [chance.lognormvariate(-2, 3) for _ in range(chance.randint(1, 20))]
+        assert estimate(ages, 0.99) <= max(ages) * (1 + 1e-9)
 
 
 def test_a_process_counts_the_ages_of_published_events():
     counters = Counters()
     counters(Published("after_commit", (), (0.0004, 0.0007, 700.0)))
-    ages = counters.publish_ages()["after_commit"]
+    ages = counters.publish_ages()[0]["after_commit"]
     assert (ages[0], ages[1], ages[-1], sum(ages)) == (1, 1, 1, 3)
 
 

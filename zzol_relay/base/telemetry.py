@@ -467,8 +467,12 @@ class LoopSucceeded(TelemetryEvent):
 
 
 class LoopFailed(TelemetryEvent):
-    """A background loop raised an exception. It will resume after ``retry_in`` seconds."""
+    """A background loop raised an exception. It will resume after ``retry_in`` seconds.
+
+    ``is_redis_down`` is true if the loop failed because Redis was unreachable.
+    """
 
     loop: str
     error: str
     retry_in: float
+    is_redis_down: bool = False

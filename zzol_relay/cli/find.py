@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
+import uuid
 from collections.abc import Sequence
-from typing import Annotated
+from typing import Annotated, Any
 
 import orjson
 import typer
+from sqlalchemy import Row
 from sqlalchemy.exc import SQLAlchemyError
 
 from zzol_relay.app import Relay
@@ -24,6 +26,8 @@ from zzol_relay.operations.event_history import DirectEvent, EventHistory, reach
 from zzol_relay.operations.formatting import format_duration, format_time, parse_event_id
 from zzol_relay.operations.sql.find_events import EventFinder
 from zzol_relay.outbox.records import OutboxRecord
+
+_COLUMNS = ("No", "Event id", "Type", "Stream key", "Channel", "Sequence", "Status", "Attempts", "Recorded", "Took")
 
 
 def find(
@@ -45,7 +49,8 @@ def find(
     ID logged for a consumer dead letter. Without TEXT, the newest events are listed.
 
     Recorded events can be found during their retention period (24 hours by default), and direct events while they are
-    still in their stream. The exit code is 1 if nothing is found.
+    still in their stream. Open dead letters and scheduled events are found too. The exit code is 1 if nothing
+    is found.
     """
     if sum(map(bool, (text, channel, correlation))) > 1:
         raise typer.BadParameter("give only one of TEXT, --channel and --correlation")
@@ -60,21 +65,28 @@ def find(
         elif correlation:
             records = relay.events.of_correlation(correlation, limit=limit)
         else:
-            letters = _find_dead_letters(relay, text)
+            letters = _find_dead_letters(relay, text, limit)
+            timers = process_of(relay).tools.scheduled.search(text, 0, limit) if text else ()
             # Search even if dead letters matched, because a channel key or correlation ID can look like an entry ID.
             records = _search(relay, text, limit)
             # A script that looks up an event ID takes exit code 0 to mean that the JSON is an event history. In that
             # case, dead letters are only mentioned on stderr.
             expects_history = json and event_id is not None
+            for timer in timers if json or letters or records else ():
+                print_note(f"{timer.event_type} in {timer.channel} is scheduled for {format_time(timer.due_at)}.")
             if letters and not records and not expects_history:
                 _print_dead_letters(relay, letters, json, payload)
                 return
+            if timers and not records and not json:
+                _print_timers(timers)
+                return
+        states = {} if json else process_of(relay).tools.consumer_states(records)
     if json:
         print_json([record_fields(record) for record in records])
     elif records:
         print_table(
-            ("No", "Event id", "Type", "Stream key", "Channel", "Sequence", "Status", "Attempts", "Recorded", "Took"),
-            [_row(record) for record in records],
+            (*_COLUMNS, "Consumers"),
+            [(*_row(record), ", ".join(map(str, states[record.event_id])) or None) for record in records],
         )
     if len(records) == limit:
         print_note(f"these are the newest {limit:,} events. Raise --limit to look for older ones.")
@@ -83,15 +95,18 @@ def find(
         raise typer.Exit(Exit.FAILED)
 
 
-def _find_dead_letters(relay: Relay, text: str) -> list[ConsumerDeadLetter]:
-    """Return the consumer dead letters with this event ID or entry ID, and print hints about them on stderr."""
+def _find_dead_letters(relay: Relay, text: str, limit: int) -> list[ConsumerDeadLetter]:
+    """Return the consumer dead letters that match ``text``, and print hints about them on stderr."""
     database = process_of(relay).database
     event_id = parse_event_id(text)
     if event_id is None:
         letters = EventFinder(database).dead_letters_of_entry(text)
         for letter in letters:
             print_note(f"entry {text} is a dead letter of the consumer {letter.consumer}, with row number {letter.id}.")
-        return letters
+        by_name = process_of(relay).tools.open_letters(text, limit=limit) if text else []
+        if by_name:
+            print_note("open dead letters match too; 'zzol-relay dead-letters list' shows them all.")
+        return letters + by_name
     try:
         letters = ConsumerDeadLetterStore(database, relay.settings).open_of_event(event_id)
     except SQLAlchemyError as error:
@@ -134,6 +149,22 @@ def _print_dead_letters(relay: Relay, letters: Sequence[ConsumerDeadLetter], jso
         if history := relay.events.history(event_id, entry_id=entry_id):
             print()
             _print_history(history, json, payload)
+
+
+def _print_timers(timers: Sequence[Row[Any]]) -> None:
+    print_table(
+        ("Event id", "Type", "Channel", "Status", "Due"),
+        [
+            (
+                uuid.UUID(bytes=bytes(each.event_id)),
+                each.event_type,
+                each.channel,
+                "SCHEDULED",
+                format_time(each.due_at),
+            )
+            for each in timers
+        ],
+    )
 
 
 def _print_history(history: EventHistory, json: bool, payload: bool) -> None:

@@ -61,10 +61,7 @@ class GroupCreation:
         if await self._was_lost(has_bookmark=group.name in bookmarks):
             self.refusal = ""
             if await group.ensure():
-                _log.warning(
-                    "the consumer group was missing in Redis; reading the shard from the beginning",
-                    extra=self._log_fields,
-                )
+                _log.debug("the consumer group was missing; reading from the beginning", extra=self._log_fields)
                 self._context.observe(GroupRestored(group.name, group.key))
             return True
         if await self._is_refused(bookmarks):

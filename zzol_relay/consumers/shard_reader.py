@@ -117,6 +117,7 @@ class ShardReader:
         self._log_fields = {"consumer": consumer.name, "stream_key": group.key}
         self._loop_monitor = BlockedLoopMonitor(settings.consumer_lease, self._log_fields)
         self._lease_number = 0
+        self._is_renewal_unanswered = False
         """The number of leases that this process has requested."""
         self._has_lease = False
         self._resumed_lease = 0
@@ -488,7 +489,9 @@ class ShardReader:
     async def _keep_lease(self) -> None:
         lease_number = self._lease_number
         requested_at = time.monotonic()
+        follows_failure, self._is_renewal_unanswered = self._is_renewal_unanswered, True
         lease = await self.group.keep_lease(self._token, lease_number, self._number, self._connectivity())
+        self._is_renewal_unanswered = False
         if lease_number != self._lease_number or not self._has_lease:
             return
         self._has_lease = lease.ours
@@ -496,7 +499,9 @@ class ShardReader:
         if lease.ours:
             self._loop_monitor.renewed(requested_at)
         else:
-            _log.warning("the consumer lost its lease on a shard; requesting a new one", extra=self._log_fields)
+            # If the previous renewal failed, the cause is an outage that has been reported.
+            log = _log.debug if follows_failure else _log.warning
+            log("the consumer lost its lease on a shard; requesting a new one", extra=self._log_fields)
 
     async def _take_over(self, idle: float) -> None:
         """Claim all pending entries that have been idle for at least ``idle`` seconds."""

@@ -89,7 +89,7 @@ class HistoryChart(NamedTuple):
 
 
 def format_hour(moment: datetime) -> str:
-    return f"{_format_day(moment)}, {moment:%H}:00"
+    return f"{_format_day(moment)}, {moment:%H:%M}"
 
 
 def _format_day(moment: datetime) -> str:

@@ -35,7 +35,7 @@ class ConsumerRow:
 
     @property
     def p95(self) -> float | None:
-        return quantile(self._buckets(), 0.95)
+        return quantile(self._buckets(), 0.95, sum(each.seconds for each in self.activities))
 
     def _buckets(self) -> list[int]:
         total = [0] * (len(AGE_BOUNDS) + 1)

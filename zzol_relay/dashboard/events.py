@@ -7,6 +7,7 @@ import uuid
 from collections.abc import Sequence
 from typing import Any, cast
 
+from sqlalchemy import Row
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
@@ -14,13 +15,17 @@ from starlette.responses import RedirectResponse, Response
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.audit import AuditEntry
 from zzol_relay.base.errors import BrokerUnavailableError
+from zzol_relay.base.redis.keys import ShardKeys
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.pages import Site, root
+from zzol_relay.dashboard.scheduled import with_ids
 from zzol_relay.dead_letters.sql.consumer_list import ConsumerDeadLetterStore
 from zzol_relay.operations.diagnosis.disagreements import settings_among
+from zzol_relay.operations.event_history import DirectEvent
 from zzol_relay.operations.filter_words import describe_filter, readable_time
 from zzol_relay.operations.find import Found
 from zzol_relay.operations.formatting import format_payload, parse_event_id, parse_number
+from zzol_relay.operations.sql.consumer_states import overall_status
 from zzol_relay.outbox.records import OutboxRecord
 
 _PAGE_SIZE = 50
@@ -30,7 +35,8 @@ _MAX_CAUSE_EXAMPLES = 20
 _TIME_DETAILS = ("since", "until", "found_at")
 _MAX_QUERY_LENGTH = 300
 _MAX_RESULTS = 25
-_SEARCH_SECONDS = 0.02
+_MAX_SEARCHED_TIMERS = 50_000
+_SEARCH_SECONDS = 0.25
 """Time limit for an unindexed search, after which the page offers to continue."""
 _LONG_SEARCH_SECONDS = 2.0
 """The time limit once the viewer has chosen to continue."""
@@ -52,11 +58,14 @@ class EventPages:
         read = functools.partial(parts.events.history, audited=_MAX_AUDIT_ENTRIES, entry_id=entry_id)
         history = None
         if event_id is not None:
-            history = await self._site.fetch(read, event_id, seconds=_SEARCH_SECONDS / 4)
+            history = await self._site.fetch(read, event_id, seconds=_SEARCH_SECONDS)
             history = history or await self._site.fetch(read, event_id, seconds=_LONG_SEARCH_SECONDS)
             letters = [] if history else await self._site.fetch(self._dead_letters.open_of_event, event_id)
             if letters:
                 return RedirectResponse(f"{root(request)}/find?q={event_id}", 303)
+            timer = None if history else await self._site.fetch(parts.scheduled.get, event_id)
+            if timer is not None:
+                return RedirectResponse(f"{root(request)}/scheduled/events/{event_id}", 303)
         if history is None:
             raise HTTPException(404, "This event was not found. It may have been deleted after its retention period.")
         record = history.record
@@ -64,8 +73,10 @@ class EventPages:
         shown = self._site.shows_payload(record.event_type or None)
         settings = await self._site.fetch(self._deployment_settings)
         given_up = await self._site.fetch(self._dead_letters.in_channel, record.channel, record.event_id)
+        states = await self._site.fetch(parts.consumer_states, [record, before] if before else [record])
         return self._site.render(
-            request, "event.html", viewer, history=history, record=record, before=before, given_up=given_up,
+            request, "event.html", viewer, states=states, status_of=overall_status, keys=_keys_of(record),
+            history=history, record=record, before=before, given_up=given_up,
             payload=format_payload(record.payload) if shown else None, cause=parse_event_id(record.causation_id or ""),
             max_attempts=settings.max_attempts, policy=settings.on_dead_letter,
         )  # fmt: skip
@@ -77,13 +88,13 @@ class EventPages:
     async def find(self, request: Request, viewer: Viewer) -> Response:
         """Search recorded and direct events. The ``only`` and ``after`` parameters page through one of the two."""
         wanted, only, after = (request.query_params.get(name, "").strip() for name in ("q", "only", "after"))
-        wanted, events = wanted[:_MAX_QUERY_LENGTH], self._site.parts.events
+        wanted, parts = wanted[:_MAX_QUERY_LENGTH], self._site.parts
         event_id = parse_event_id(wanted)
         is_known = event_id is not None and not only and await self._site.fetch(self._has_row, event_id)
         if is_known:
             return RedirectResponse(f"{root(request)}/events/{event_id}", 303)
         found: dict[str, Found | None] = {}
-        for kind, search in (("recorded", events.search), ("direct", events.search_direct)):
+        for kind, search in (("recorded", parts.events.search), ("direct", parts.events.search_direct)):
             if only in ("", "related", kind):
                 seconds = _LONG_SEARCH_SECONDS if "longer" in request.query_params else _SEARCH_SECONDS
                 try:
@@ -97,13 +108,27 @@ class EventPages:
             entries = await self._site.fetch(self._dead_letters.open_of_event, event_id)
         else:
             entries = await self._site.fetch(self._site.parts.finder.dead_letters_of_entry, wanted)
+        listed = [event for result in found.values() if result for event in result.events]
+        timers: Sequence[Row[Any]] = ()
+        has_all_timers = True
+        if wanted and not only:
+            entries += await self._site.fetch(parts.open_letters, wanted, limit=_MAX_RESULTS + 1)
+            timers, has_all_timers = await self._site.fetch(
+                parts.scheduled.search_next, wanted, among=_MAX_SEARCHED_TIMERS, limit=_MAX_RESULTS + 1
+            )
         return self._site.render(
-            request, "find.html", viewer, entries=entries, wanted=wanted, found=found, limit=_MAX_RESULTS
-        )
+            request, "find.html", viewer, entries=entries, wanted=wanted, found=found, limit=_MAX_RESULTS,
+            states=await self._site.fetch(parts.consumer_states, listed), status_of=overall_status,
+            timers=with_ids(timers), has_all_timers=has_all_timers,
+        )  # fmt: skip
 
     def _has_row(self, event_id: uuid.UUID) -> bool:
         parts = self._site.parts
-        return bool(parts.events.find(event_id) or parts.undone_events.store.of_events([event_id]))
+        return bool(
+            parts.events.find(event_id)
+            or parts.undone_events.store.of_events([event_id])
+            or parts.scheduled.get(event_id)
+        )
 
     async def audit(self, request: Request, viewer: Viewer) -> Response:
         below = parse_number(request.query_params.get("below", ""))
@@ -132,6 +157,12 @@ class EventPages:
             if found is not None and any(found):
                 names[cause] = " at ".join(filter(None, found))
         return names
+
+
+def _keys_of(record: OutboxRecord | DirectEvent) -> list[str]:
+    """Return the Redis keys that only this event or its channel uses when it is published. All must be strings."""
+    keys = ShardKeys(record.stream_key)
+    return [keys.seen(str(record.event_id)), keys.last_sequence(record.channel), keys.setback_state(record.channel)]
 
 
 def _filter_of(detail: dict[str, Any]) -> dict[str, Any]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from datetime import UTC
 from typing import NamedTuple
 from urllib.parse import urlencode
 
@@ -13,12 +15,14 @@ from zzol_relay.base.reporting.history_counts import OUTBOX, UNFINISHED
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.charts import format_hour, history_chart, time_axis
 from zzol_relay.dashboard.pages import Site
+from zzol_relay.operations.sql.letter_endings import Endings
 from zzol_relay.operations.statistics.history import OTHER, CauseTotal, History, Period, start_of_hour
 
 _PERIODS = {"day": Period(24, 1), "week": Period(7 * 24, 1), "90d": Period(90, 24)}
 _MAX_CHARTED_CONSUMERS = 5
 """The other consumers are listed with their totals and a link to their charts, which keeps the page short."""
 _MAX_LISTED_CAUSES = 100
+_MAX_LISTED_INCIDENTS = 50
 
 
 class _Totals(NamedTuple):
@@ -32,9 +36,11 @@ class _CauseRow(NamedTuple):
     total: CauseTotal
     title: str
     function: str
-    first_hour: str
-    last_hour: str
+    began: str
+    last_seen: str
     dead_letters_path: str
+    message: str
+    endings: dict[str, int]
 
 
 class HistoryPage:
@@ -52,6 +58,8 @@ class HistoryPage:
         charted = [OUTBOX, *(each.source for each in consumers[:_MAX_CHARTED_CONSUMERS])]
         causes = [each for each in history.causes.values() if consumer in ("", each.source)]
         causes.sort(key=lambda each: (-each.dead, -each.failed, each.source, each.cause))
+        since = history.start_of(0).replace(tzinfo=None)
+        endings = await self._site.fetch(self._site.parts.letter_endings, since) if causes else {}
         return self._site.render(
             request,
             "history.html",
@@ -65,7 +73,9 @@ class HistoryPage:
             charted={source: history.series[source] for source in charted},
             chart_of=lambda values: history_chart(history, values),
             uncharted=consumers[_MAX_CHARTED_CONSUMERS:],
-            causes=[_cause_row(each) for each in causes[:_MAX_LISTED_CAUSES]],
+            causes=[_cause_row(each, endings) for each in causes[:_MAX_LISTED_CAUSES]],
+            incidents=history.incidents[::-1][:_MAX_LISTED_INCIDENTS],
+            unlisted_incidents=len(history.incidents[_MAX_LISTED_INCIDENTS:]),
             unlisted_causes=len(causes[_MAX_LISTED_CAUSES:]),
         )
 
@@ -80,7 +90,13 @@ def _consumer_totals(history: History) -> list[_Totals]:
     return sorted(totals, key=lambda each: (-each.dead, -each.failed, -each.done, each.source))
 
 
-def _cause_row(total: CauseTotal) -> _CauseRow:
+def _cause_row(total: CauseTotal, all_endings: Mapping[tuple[str, str], Endings]) -> _CauseRow:
+    endings = all_endings.get((total.source, total.cause), Endings())
+    began = _format_whole_hour(total.first_hour)
+    # The history knows only the hour. If the first dead letter is still stored, it has the minute.
+    if endings.first_at and endings.first_at.replace(tzinfo=UTC).timestamp() // 3600 == total.first_hour:
+        began = format_hour(endings.first_at)
+    states = {**dict(sorted(endings.states.items())), "unknown": total.dead - endings.states.total()}
     title, _, function = total.cause.partition(": ")
     filters = {"consumer": total.source}
     if total.source == OUTBOX:
@@ -95,7 +111,13 @@ def _cause_row(total: CauseTotal) -> _CauseRow:
         total=total,
         title=title,
         function=function,
-        first_hour=format_hour(start_of_hour(total.first_hour)),
-        last_hour=format_hour(start_of_hour(total.last_hour)),
+        began=began,
+        message=endings.message,
+        endings={state: count for state, count in states.items() if count > 0},
+        last_seen=_format_whole_hour(total.last_hour),
         dead_letters_path="/dead-letters" if total.source == OUTBOX else f"/consumer-dead-letters?{urlencode(filters)}",
     )
+
+
+def _format_whole_hour(hour: int) -> str:
+    return f"{format_hour(start_of_hour(hour))} to {start_of_hour(hour + 1):%H:%M}"

@@ -62,6 +62,11 @@ _EXPLANATIONS = (
         " counts as a failed attempt, although the event may have reached Redis.",
     ),
     Explanation(
+        "WRONGTYPE Operation against a key",
+        "A Redis key holds another kind of value than expected, usually because another program wrote to it. If"
+        " publishing failed, the event's page lists its keys. Check each with TYPE, delete the wrong one, and replay.",
+    ),
+    Explanation(
         "but Redis already has",
         "Redis has already received this sequence number or a higher one for the channel.",
     ),

@@ -15,11 +15,8 @@ from contextlib import suppress
 
 from zzol_relay.base.background.tasks import end_tasks, start_task
 from zzol_relay.base.background.threads import call_on_thread
-from zzol_relay.base.log import get_logger
 from zzol_relay.base.retry_policy import backoff
 from zzol_relay.base.telemetry import DirectCircuitChanged, Observer
-
-_log = get_logger("zzol_relay.direct")
 
 
 class DirectCircuitBreaker:
@@ -65,7 +62,6 @@ class DirectCircuitBreaker:
             self.reason = reason
             self._failures = 0
             self._thread_test = None
-            _log.warning("Redis is unavailable; direct events are refused", extra={"reason": reason})
             self._observe(DirectCircuitChanged(True, reason))
         if not self._is_testing():
             self._failures += 1
@@ -134,5 +130,4 @@ class DirectCircuitBreaker:
 
     def _mark_available(self) -> None:
         self.is_open = False
-        _log.warning("Redis is available again; direct events are sent")
         self._observe(DirectCircuitChanged(False, ""))

@@ -71,7 +71,6 @@ class CircuitBreaker:
                 self.is_broken = False
                 raise
             self._thread = thread
-            _log.warning("Redis is unavailable; events wait in the outbox", extra={"reason": reason})
             self._observe(CircuitChanged(True, reason))
 
     def check(self) -> bool:
@@ -107,7 +106,6 @@ class CircuitBreaker:
             if not self.is_broken:
                 return True
             self.is_broken = False
-            _log.warning("Redis is available again")
             self._observe(CircuitChanged(False, ""))
         self._on_close()
         return True

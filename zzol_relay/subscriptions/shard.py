@@ -338,10 +338,10 @@ class LiveShard:
             self.position = max(self.position, shard.last, key=entry_order)
         self._end_attempt("")
 
-    def failed(self, error: str, retry_in: float) -> None:
+    def failed(self, error: str, retry_in: float, *, is_redis_down: bool = False) -> None:
         """Report a failed attempt to check or read the shard."""
         self.needs_gap_check = True
-        self._observe(LoopFailed(self._loop_name, error, retry_in))
+        self._observe(LoopFailed(self._loop_name, error, retry_in, is_redis_down))
         self._end_attempt(error)
 
     def succeeded(self, seconds: float = 0.0) -> None:
@@ -539,7 +539,7 @@ class LiveShard:
             # There is no proof that Redis lost entries, so notify the listeners but not the observers.
             self._lost(loss)
         else:
-            _log.warning("Redis lost entries; reading the shard again", extra={"key": self.key, "reason": loss.reason})
+            _log.debug("Redis lost entries; reading the shard again", extra={"key": self.key, "reason": loss.reason})
             self._report(loss)
         if unread > 0:
             self._missed(unread)

@@ -102,6 +102,7 @@ async def test_a_repair_repeats_nothing_and_brings_what_was_missed(losses, memor
 @pytest.mark.extended
 @pytest.mark.parametrize("loss", ["empty", "older"])
 async def test_a_loss_that_is_repaired_logs_no_error(loss, deploy, start, caplog):
+    caplog.set_level(logging.INFO, "zzol_relay.loss_check")
     here = deploy()
     one = await start(process(here))
     here.older.save()

@@ -61,6 +61,7 @@ class Counters:
         self._lock = threading.Lock()
         self._counts: dict[str, int] = {}
         self._ages: dict[str, list[int]] = {}
+        self._age_seconds = 0.0
         self._direct_totals: deque[tuple[float, int]] = deque(maxlen=62)
 
     def __call__(self, event: telemetry.TelemetryEvent) -> None:
@@ -74,15 +75,16 @@ class Counters:
                 ages = self._ages.setdefault(event.path, [0] * (len(AGE_BOUNDS) + 1))
                 for age in event.ages:
                     ages[bisect_left(AGE_BOUNDS, age)] += 1
+                    self._age_seconds += age
 
     def counts(self) -> dict[str, int]:
         with self._lock:
             return dict(self._counts)
 
-    def publish_ages(self) -> dict[str, list[int]]:
-        """Return a latency histogram per publishing path, with the ``AGE_BOUNDS`` buckets plus an overflow bucket."""
+    def publish_ages(self) -> tuple[dict[str, list[int]], float]:
+        """Return a latency histogram per publishing path (see ``Histogram``), and the sum of all latencies."""
         with self._lock:
-            return {path: list(counts) for path, counts in self._ages.items()}
+            return {path: list(counts) for path, counts in self._ages.items()}, self._age_seconds
 
     def direct_totals(self) -> list[tuple[int, int]]:
         """Return the last hour's running totals of direct events as ``(seconds ago, total)`` pairs, oldest first.

@@ -18,6 +18,7 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.row_status import UNPUBLISHED
 from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
 from zzol_relay.consumers.sql.dead_letter_queue import to_dead_letter
+from zzol_relay.operations.sql.consumer_states import ConsumerStates
 from zzol_relay.operations.sql.statistics import CAP
 from zzol_relay.outbox.records import OutboxRecord
 from zzol_relay.outbox.sql.writer import to_record
@@ -104,11 +105,7 @@ class EventFinder:
     def deliveries(self, event_id: uuid.UUID) -> list[Delivered]:
         """Return each consumer's outcome for an event. Outcomes are available until the inbox is cleaned up."""
         c = self._db.tables.inbox.c
-        # The index starts with the consumer column, so list the consumers first, with one index seek each.
-        consumers: list[str] = []
-        following = select(c.consumer).order_by(c.consumer).limit(1)
-        while rows := self._read(following.where(c.consumer > max(consumers, default=""))):
-            consumers.append(rows[0].consumer)
+        consumers = ConsumerStates(self._db).consumers_in_inbox()
         chosen = select(c.consumer, c.outcome, c.reason, c.processed_at)
         rows = self._read(chosen.where(c.consumer.in_(consumers), c.event_id == event_id.bytes))
         return [Delivered(row.consumer, row.outcome, row.reason, row.processed_at) for row in rows]

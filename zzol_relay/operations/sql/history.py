@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import UTC
 from typing import Any, NamedTuple
 
@@ -14,16 +14,20 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.one_trip import change_in_one_trip
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.reporting.history_counts import Sources
+from zzol_relay.base.reporting.outages import Incident
 
 KEPT_HOURS = 90 * 24
 _ROWS_PER_READ = 120
+_MAX_INCIDENTS_PER_HOUR = 30
 
 
-class Hour(msgspec.Struct):
+class Hour(msgspec.Struct, omit_defaults=True):
     """The JSON in a row's ``progress`` column. ``hour`` is the number of hours since 1970 began in UTC."""
 
     hour: int
     sources: Sources
+    incidents: list[Incident] = []
+    """Redis incidents, with Unix timestamps. Release 1.11 drops them if it writes to the same hour."""
 
 
 class StoredHour(NamedTuple):
@@ -31,6 +35,7 @@ class StoredHour(NamedTuple):
 
     version: bytes | None
     sources: Sources
+    incidents: Sequence[Incident] = ()
 
 
 _DECODER = msgspec.json.Decoder(Hour)
@@ -52,14 +57,16 @@ class HistoryStore:
         if not rows:
             return StoredHour(None, {})
         stored = _decode(rows[0].progress)
-        sources = stored.sources if stored is not None and stored.hour == hour else {}
-        return StoredHour(bytes(rows[0].holder), sources)
+        if stored is None or stored.hour != hour:
+            return StoredHour(bytes(rows[0].holder), {})
+        return StoredHour(bytes(rows[0].holder), stored.sources, stored.incidents)
 
-    def replace(self, hour: int, version: bytes | None, sources: Sources) -> bool:
+    def replace(self, hour: int, version: bytes | None, sources: Sources, incidents: Sequence[Incident] = ()) -> bool:
         """Store an hour's counts. Return False if another process has changed the row since ``version`` was read."""
         t = self._t
         name = _row_name(hour)
-        values = {"holder": secrets.token_bytes(16), "progress": msgspec.json.encode(Hour(hour, sources))}
+        progress = msgspec.json.encode(Hour(hour, sources, list(incidents[:_MAX_INCIDENTS_PER_HOUR])))
+        values = {"holder": secrets.token_bytes(16), "progress": progress}
         change: Any
         if version is None:
             change = insert(t).values(name=name, **values)

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.reporting.history_counts import Counts
+from zzol_relay.base.reporting.outages import Incident, merge_incidents
 from zzol_relay.operations.sql.history import HistoryStore
 
 OTHER = ""
@@ -51,6 +52,7 @@ class History:
     recorded: list[int]
     series: dict[str, Series] = dataclasses.field(default_factory=dict)
     causes: dict[tuple[str, str], CauseTotal] = dataclasses.field(default_factory=dict)
+    incidents: list[Incident] = dataclasses.field(default_factory=list)
 
     def start_of(self, step: int) -> datetime:
         return start_of_hour(self.hours.start + step * self.period.hours_per_step)
@@ -73,6 +75,7 @@ def read_history(database: Database, period: Period) -> History:
     for stored in store.read_all(hours):
         step = (stored.hour - hours.start) // period.hours_per_step
         history.recorded[step] += 1
+        history.incidents.extend(stored.incidents)
         for source, counts in stored.sources.items():
             if source not in history.series:
                 history.series[source] = history.empty_series()
@@ -82,6 +85,7 @@ def read_history(database: Database, period: Period) -> History:
                 series.failed[step] += counts.failed
                 series.dead[step] += counts.dead
                 _add_causes(history, source, stored.hour, counts)
+    history.incidents[:] = merge_incidents(history.incidents)
     return history
 
 

@@ -22,6 +22,7 @@ from zzol_relay.base.background.supervisor import Supervisor
 from zzol_relay.base.database.connections.errors import is_denied, is_read_only, is_retryable, log_failure, outage_text
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting.history_counts import OUTBOX, Counts, FailureTally, Sources, add_counts
+from zzol_relay.base.reporting.outages import Incident, merge_incidents
 from zzol_relay.operations.sql.history import HistoryStore
 
 _log = get_logger("zzol_relay.history")
@@ -39,6 +40,7 @@ class _Sample(NamedTuple):
 
     at: float
     sources: Sources
+    incidents: list[Incident]
 
 
 def running_totals(counters: Mapping[str, int], handled: Mapping[str, int]) -> Sources:
@@ -52,12 +54,19 @@ def running_totals(counters: Mapping[str, int], handled: Mapping[str, int]) -> S
 
 
 class HistoryWriter:
-    """Writes once a minute, soon after a dead letter, and when it stops. An idle writer sends no statements.
+    """Writes once a minute, soon after a dead letter or incident, and when it stops. If idle, it sends nothing.
 
     Keep the writer across restarts, like the totals that ``read_totals`` returns, but replace it after a fork.
     """
 
-    def __init__(self, store: HistoryStore, read_totals: Callable[[], Sources], supervisor: Supervisor) -> None:
+    def __init__(
+        self,
+        store: HistoryStore,
+        read_totals: Callable[[], Sources],
+        supervisor: Supervisor,
+        take_incidents: Callable[[], list[Incident]] = list,
+    ) -> None:
+        self._take_incidents = take_incidents
         self.failures = FailureTally()
         self._store = store
         self._read_totals = read_totals
@@ -109,10 +118,11 @@ class HistoryWriter:
         try:
             sources = self._take_counts()
             now = time.monotonic()
-            if sources:
-                self._samples.append(_Sample(now, sources))
-            has_dead_letter = any(counts.dead for counts in sources.values())
-            if self._samples and (force or has_dead_letter or now >= self._write_at):
+            incidents = self._take_incidents()
+            if sources or incidents:
+                self._samples.append(_Sample(now, sources, incidents))
+            is_urgent = bool(incidents) or any(counts.dead for counts in sources.values())
+            if self._samples and (force or is_urgent or now >= self._write_at):
                 self._write_at = now + _WRITE_SECONDS
                 self._write()
                 self._is_failing = False
@@ -144,17 +154,18 @@ class HistoryWriter:
         for sample in self._samples:
             by_hour[int((sample.at + clock_offset) // 3600)].append(sample)
         for hour, samples in by_hour.items():
-            if not self._add_to_hour(hour, samples):
+            if not self._add_to_hour(hour, samples, clock_offset):
                 return
 
-    def _add_to_hour(self, hour: int, samples: list[_Sample]) -> bool:
+    def _add_to_hour(self, hour: int, samples: list[_Sample], clock_offset: float) -> bool:
         """Store the oldest waiting ``samples``. Return False if other processes kept changing the row."""
+        new_incidents = [each.shifted(clock_offset) for sample in samples for each in sample.incidents]
         for _ in range(_MAX_CONFLICTS):
-            version, sources = self._store.read(hour)
+            version, sources, incidents = self._store.read(hour)
             for sample in samples:
                 add_counts(sources, sample.sources)
             try:
-                is_stored = self._store.replace(hour, version, sources)
+                is_stored = self._store.replace(hour, version, sources, merge_incidents([*incidents, *new_incidents]))
             except Exception as error:
                 if not _was_refused(error):
                     # The update may have committed, so repeating it could count these events twice.

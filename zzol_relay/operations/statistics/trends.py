@@ -21,7 +21,6 @@ COUNTS = (
     "failed",
     "consumer_failed",
     "claims_lost",
-    "data_losses",
     "restored",
 )
 """The counters that the dashboard shows."""
@@ -34,6 +33,7 @@ class _Heartbeat(NamedTuple):
     at: float
     counters: Mapping[str, Any]
     ages: Mapping[str, Sequence[int]]
+    age_seconds: float
 
 
 class Trends:
@@ -58,7 +58,8 @@ class Trends:
             key = (instance.name, str(instance.started_at))
             present.add(key)
             history = self._heartbeats.setdefault(key, deque(maxlen=_MAX_HEARTBEATS_PER_PROCESS))
-            newest = _Heartbeat(now - instance.beat_age, instance.counters, instance.heartbeat.ages)
+            reported = instance.heartbeat
+            newest = _Heartbeat(now - instance.beat_age, instance.counters, reported.ages, reported.age_seconds)
             # Skip a heartbeat that was already recorded. Its computed time varies slightly between reads.
             if not history or newest.at - history[-1].at > 0.2:
                 history.append(newest)
@@ -111,11 +112,19 @@ class Trends:
                     total = [so_far + count for so_far, count in zip(total, counts, strict=True)]
         return total
 
+    def age_seconds(self, *, since_start: bool) -> float:
+        """Return the sum of the latencies in ``ages`` or ``ages_since_start``. Release 1.11 contributes nothing."""
+        return sum(
+            history[-1].age_seconds - (0.0 if since_start else history[0].age_seconds)
+            for history in self._heartbeats.values()
+        )
 
-def quantile(counts: Sequence[int], fraction: float) -> float | None:
-    """Estimate a quantile of a latency histogram in seconds, or return None if the histogram is empty.
 
-    The result is interpolated within its bucket. Latencies above the last bound are treated as equal to that bound.
+def quantile(counts: Sequence[int], fraction: float, seconds: float) -> float | None:
+    """Estimate a quantile of a histogram whose values add up to ``seconds``, or return None if it is empty.
+
+    The result is interpolated within its bucket, but never exceeds the largest value. Values above the last bound are
+    treated as equal to that bound.
     """
     total = sum(counts)
     if not total:
@@ -125,10 +134,17 @@ def quantile(counts: Sequence[int], fraction: float) -> float | None:
     lower = 0.0
     for count, upper in zip(counts, (*AGE_BOUNDS, AGE_BOUNDS[-1]), strict=True):
         if seen + count >= wanted and count:
-            return lower + (upper - lower) * (wanted - seen) / count
+            return min(lower + (upper - lower) * (wanted - seen) / count, _surely_reached(counts, seconds))
         seen += count
         lower = upper
     return AGE_BOUNDS[-1]
+
+
+def _surely_reached(counts: Sequence[int], seconds: float) -> float:
+    """Return a lower bound for the largest value: the top bucket's mean, if all other values were at their limits."""
+    top = max(index for index, count in enumerate(counts) if count)
+    others = sum(count * upper for count, upper in zip(counts[:top], AGE_BOUNDS, strict=False))
+    return max((0.0, *AGE_BOUNDS)[top], (seconds - others) / counts[top])
 
 
 def _growth(before: _Heartbeat, after: _Heartbeat, name: str) -> int:

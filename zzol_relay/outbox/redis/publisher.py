@@ -128,7 +128,7 @@ class OutboxPublisher:
             before = self._reported.get(stream_key)
             self._reported[stream_key] = epoch
         if before != epoch and cause != EpochCause.UNDONE:
-            _log.warning("Redis lost data", extra={"stream_key": stream_key, "reason": loss_reason(cause)})
+            _log.debug("a shard lost data", extra={"stream_key": stream_key, "reason": loss_reason(cause)})
             self._observe(DataLossDetected(stream_key, loss_reason(cause)))
 
     def _known_keys(self, more: Iterable[str] = ()) -> list[str]:

@@ -463,7 +463,7 @@ class _Round:
         about = {"stream_key": shard.key}
         shard.state = dataclasses.replace(shard.state, doubted_at=self._progress.now)
         if loss.sent_again:
-            _log.warning("Redis lost events; sending them again", extra={**about, "events": loss.sent_again})
+            _log.info("Redis lost events; sending them again", extra={**about, "events": loss.sent_again})
         if loss.left_since is not None:
             self._check.losses.open(shard.key, loss.left_since - rules.CLOCK_MARGIN, loss.why_left)
             _log.error(

@@ -29,7 +29,7 @@ from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.async_client import Command, Connection, Connector, checked
 from zzol_relay.base.redis.connections.cluster import cluster_url
-from zzol_relay.base.redis.connections.errors import describe, error_code
+from zzol_relay.base.redis.connections.errors import describe, error_code, is_unreachable
 from zzol_relay.base.redis.formats import FORMAT_ERROR_CODE
 from zzol_relay.base.redis.info import stream_info
 from zzol_relay.subscriptions.shard import LiveShard, SubscriptionState
@@ -224,7 +224,7 @@ class _Reader:
                 if error_code(error) == "CROSSSLOT" and not self._key:
                     self._readers.use_cluster_mode(tuple(self.shards))
                 else:
-                    await asyncio.sleep(self._failed(describe(error)))
+                    await asyncio.sleep(self._failed(error))
 
     async def _check(self, connection: Connection, waiting: list[LiveShard]) -> None:
         """Remove up to ``_MAX_SHARDS_PER_CHECK`` shards from the front of ``waiting`` and check them."""
@@ -299,13 +299,15 @@ class _Reader:
         if self._health.failures:
             self._health.recovered(**self._log_fields())
 
-    def _failed(self, error: str) -> float:
+    def _failed(self, error: Exception) -> float:
         """Report a failure, and return the number of seconds until the next attempt."""
         delay = self._health.backoff_after(self._health.failures + 1) + random.random() * self._readers.reconnect_jitter
+        text = describe(error)
+        is_redis_down = is_unreachable(error)
         if self.shards:
-            self._health.failed(error, retry_in=delay, **self._log_fields())
+            self._health.failed(text, retry_in=delay, is_redis_down=is_redis_down, **self._log_fields())
         for shard in tuple(self.shards):
-            shard.failed(error, delay)
+            shard.failed(text, delay, is_redis_down=is_redis_down)
         return delay
 
     def _log_fields(self) -> dict[str, object]:

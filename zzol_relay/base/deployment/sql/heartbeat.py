@@ -112,7 +112,8 @@ class Suspicion(msgspec.Struct, frozen=True):
 class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     health: ReportedHealth = ReportedHealth()
     ages: Mapping[str, Sequence[int]] = {}
-    """See ``Counters.publish_ages``."""
+    age_seconds: float = 0.0
+    """For both, see ``Counters.publish_ages``."""
     direct_totals: Sequence[tuple[int, int]] = ()
     """See ``Counters.direct_totals``."""
     declared: Declared = Declared()

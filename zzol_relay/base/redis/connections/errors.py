@@ -6,7 +6,9 @@ connection errors. These functions handle all error replies uniformly.
 
 from __future__ import annotations
 
+from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import ResponseError
+from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from zzol_relay.base.redis.client_limit import HINT, is_client_limit
 
@@ -67,6 +69,11 @@ def is_moved(error: object) -> bool:
 def is_outage(error: object) -> bool:
     """Return whether an error reply indicates an outage, as opposed to a problem that one event may have caused."""
     return error_code(error) in _OUTAGE_CODES
+
+
+def is_unreachable(error: object) -> bool:
+    """Return whether a call to Redis failed because its connection did."""
+    return isinstance(error, RedisConnectionError | RedisTimeoutError | OSError)
 
 
 def describe(error: BaseException) -> str:
