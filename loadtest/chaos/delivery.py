@@ -221,6 +221,8 @@ def _excuse_for_position(evidence: Evidence, path: str, ahead: Arrival, late: Ar
         return Excuse.OLDER_COPY
     if _may_have_come_from_another_redis(evidence, ahead, late):
         return Excuse.OTHER_REDIS
+    if _may_have_been_resent_before_a_restore(evidence, ahead, late):
+        return Excuse.OLDER_COPY
     late_seen = evidence.sightings.get((late.latest, late.event_id), ())
     ahead_seen = evidence.sightings.get((ahead.earliest, ahead.event_id), ())
     if not set(late_seen).isdisjoint(ahead_seen):
@@ -266,6 +268,16 @@ def _is_back_with_a_copy(evidence: Evidence, entry_id: str, overtaken: float) ->
         if has_entry and overtaken <= restored:
             return True
     return False
+
+
+def _may_have_been_resent_before_a_restore(evidence: Evidence, ahead: Arrival, late: Arrival) -> bool:
+    """Return whether ``ahead`` may have been sent again while Redis lacked the direct event ``late``."""
+    if ahead.latest == ahead.earliest or late.event_id not in evidence.sent:
+        return False
+    late_seen = evidence.sightings.get((late.latest, late.event_id), ())
+    resent_seen = evidence.sightings.get((ahead.latest, ahead.event_id), ())
+    were_apart = set(late_seen).isdisjoint(resent_seen)
+    return were_apart and _is_back_with_a_copy(evidence, late.latest, time_of(ahead.latest))
 
 
 def _may_have_come_from_another_redis(evidence: Evidence, ahead: Arrival, late: Arrival) -> bool:

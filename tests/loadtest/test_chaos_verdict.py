@@ -195,6 +195,26 @@ def test_an_event_may_overtake_a_direct_one_at_the_webhook_by_its_entry_on_anoth
     assert found(**changes, redis_of=old) == ["webhook out_of_order tap"]
 
 
+def test_a_resent_event_may_overtake_a_direct_one_at_the_webhook_that_comes_back_with_a_backup():
+    """Redis has tap and then b, and is saved and flushed. b is sent again at 3.4 s, before the backup is restored."""
+    flush, restore = (3.2, 3.3), (3.7, 3.8)
+    changes = {
+        "rows": ROWS | {"b": dataclasses.replace(ROWS["b"], entry_id="3400-0", first_entry_id="3000-0")},
+        "notices": {"repaired"},
+        "posted": ["a", "b", "tap", "tip", "c"],
+        "first_posted": {"b": 3.5},
+        "lossy": [flush, restore],
+        "copies": {restore: (3.1, 3.15)},
+        "sightings": dict.fromkeys(got("tap b"), (3.05,)),
+    }
+    assert found(**changes) == []
+    posted_before_the_flush = {"first_posted": {"b": 3.1}}
+    saved_after_the_flush = {"copies": {restore: (3.35, 3.36)}}
+    seen_together = {"sightings": dict.fromkeys([*got("tap b"), ("3400-0", "b")], (3.45,))}
+    for proof in (posted_before_the_flush, saved_after_the_flush, seen_together):
+        assert found(**changes | proof) == ["webhook out_of_order tap"]
+
+
 def test_an_older_event_at_the_webhook_does_not_prove_that_a_direct_one_was_passed():
     """The backend got a during a restore, by one of its entries. Then Redis was flushed, with tap still in it."""
     restore, flush = (2.4, 2.6), (2.7, 2.8)
