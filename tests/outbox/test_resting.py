@@ -10,6 +10,7 @@ from tests.support.streams import entries
 from tests.support.waiting import wait_until
 from zzol_relay import Relay, Stream, sql_api
 from zzol_relay.app.internals import process_of
+from zzol_relay.base.background import jobs
 from zzol_relay.base.background.jobs import Job, _JobTimer
 from zzol_relay.outbox import waker
 from zzol_relay.outbox.redis.hints import HintSender
@@ -70,3 +71,13 @@ def test_other_commits_send_no_hint(make_relay, engine, monkeypatch):
 def test_a_resting_job_still_runs_every_tenth_time():
     timer = _JobTimer(Job("poller", print, 0.5, may_rest=lambda: True))
     assert [timer.skips_run() for _ in range(21)].count(False) == 3
+
+
+@ON_ONE_DATABASE
+def test_a_new_leader_fires_overdue_timers_before_it_rests(make_relay, engine, redis_client, monkeypatch):
+    """The waker doesn't look that far back, so only the regular run finds them."""
+    monkeypatch.setattr(jobs, "_MAX_SKIPPED_RUNS", 10**6)
+    record(make_relay(engine, start=False), engine, at="1h")
+    execute(engine, "UPDATE zzol_outbox_scheduled SET due_at = due_at - INTERVAL 2 HOUR")
+    make_relay(engine, wake="probe", poll_interval=1.0)
+    wait_until(lambda: entries(redis_client))

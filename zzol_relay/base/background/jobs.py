@@ -42,7 +42,8 @@ _EXECUTOR = "zzol_relay"
 class Job:
     """A job that runs at startup, and again ``interval`` seconds after each run ends.
 
-    While ``may_rest()`` is true, only every tenth of these runs takes place. A job that is woken always runs.
+    While ``may_rest()`` is true, only every tenth of these runs takes place, starting with the first, which may find
+    work from before the rest. A job that is woken always runs.
     """
 
     name: str
@@ -134,8 +135,12 @@ class _JobTimer:
     def skips_run(self) -> bool:
         """Return whether the job rests instead of running now."""
         with self.changed:
-            skips = self.skips_left > 0 and isinstance(self.job, Job) and self.job.may_rest()
-            self.skips_left = self.skips_left - 1 if skips else _MAX_SKIPPED_RUNS
+            may_rest = isinstance(self.job, Job) and self.job.may_rest()
+            skips = may_rest and self.skips_left > 0
+            if skips:
+                self.skips_left -= 1
+            else:
+                self.skips_left = _MAX_SKIPPED_RUNS if may_rest else 0
         return skips
 
 
