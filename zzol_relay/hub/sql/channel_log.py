@@ -1,7 +1,7 @@
 """Read the outbox as a per-channel event log, for clients of durable streams.
 
 Each method serves a batch of requests with a few statements, using range scans on the unique (channel, sequence) index.
-A channel is locked from ``record()`` until the commit, so its rows become visible in sequence order.
+A channel is locked from when a row is numbered until the commit, so its rows become visible in sequence order.
 """
 
 from __future__ import annotations
