@@ -34,6 +34,8 @@ def test_on_the_command_line(relay_tables, producer, child_env):
     assert [line.split("\t")[0] for line in run("list", "--user", "eve").out.splitlines()] == ["user", "eve"]
     assert [run("lift", "joe", "--by", "bob").code, run("lift", "eve", "--by", "bob").code] == [1, 0]
     assert [run("add", "").code, run("add", "eve", "--channel", "A").code] == [2, 2]
+    producer.beat()
+    assert [run("add", "eve", "--channel", channel).code for channel in ("rooom:A", "room:*")] == [2, 2]
     assert audit(producer) == [
         ("ann", "block", "eve"),
         ("ann", "block", "joe"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Callable, Collection
 from datetime import UTC, datetime
 
 from zzol_relay.base.config.parsing.times import Moment
@@ -24,7 +25,8 @@ class Block:
 class Blocks:
     """Changes go to the database, with an audit entry. Hubs find them there, so they work while Redis is down."""
 
-    def __init__(self, store: BlockStore) -> None:
+    def __init__(self, store: BlockStore, streams: Callable[[], Collection[str]]) -> None:
+        self._streams = streams
         self._store = store
         self.count = store.count
 
@@ -35,7 +37,11 @@ class Blocks:
 
     def add(self, user: str, channel: str | None, until: Moment | None, *, actor: str | None = None) -> None:
         """Block a user. Raises ``ValueError`` for an invalid argument, and ``RefusedError`` at the limit."""
-        self._store.write_as(actor or process_user(), *checked_key(user, channel), checked_end(until))
+        key = checked_key(user, channel)
+        stream = (channel or "").partition(":")[0]
+        if stream and (known := self._streams()) and stream not in known:
+            raise ValueError(f"no process has a stream {stream!r}; there are {', '.join(known)}")
+        self._store.write_as(actor or process_user(), *key, checked_end(until))
 
     def lift(self, user: str, channel: str | None, *, actor: str | None = None) -> bool:
         """Lift a block, and return whether the database had it. Raises ``ValueError`` for an invalid argument."""

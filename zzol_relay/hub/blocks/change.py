@@ -81,6 +81,8 @@ def checked_key(user: User, channel: str | None) -> tuple[str, str]:
         raise ValueError(str(error)) from None
     if ":" not in channel:
         raise ValueError(f"write the channel as stream:key, such as room:ABCD, not {channel!r}")
+    if channel.endswith(":*"):
+        raise ValueError("a block has no wildcards; name one channel, or none to block the user everywhere")
     return name, channel
 
 
