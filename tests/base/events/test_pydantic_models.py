@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import sqlmodel
 from pydantic import BaseModel, ConfigDict, Field, RootModel, computed_field, create_model, field_serializer
+from pydantic.dataclasses import dataclass as pydantic_dataclass
 from sqlalchemy.orm import Session, registry
 
 from tests.support.hub import TOKENS, serving
@@ -178,3 +179,20 @@ def test_other_data_does_not_import_pydantic(run_child):
         print([name for name in sys.modules if name.startswith(("pydantic", "sqlmodel"))])
     """
     assert run_child(script).output() == ["[]"]
+
+
+@pydantic_dataclass
+class Account:
+    name: str
+    card: str
+    password: str = Field(default="hunter2", exclude=True)
+
+    @field_serializer("card")
+    def mask(self, card):
+        return card[-2:]
+
+
+@pytest.mark.parametrize("encode", [lambda value: encode_data(value, 1000), as_json], ids=["event", "snapshot"])
+@pytest.mark.parametrize("key", ["1", 1])
+def test_a_pydantic_dataclass_hides_what_a_model_would(encode, key):
+    assert json.loads(encode({key: [Account("ann", "4242")]})) == {"1": [{"name": "ann", "card": "42"}]}

@@ -12,17 +12,22 @@ from enum import Enum
 from typing import Any
 
 import msgspec
+import orjson
 
 from zzol_relay.base.events.data import encode_like_event_data
+from zzol_relay.base.events.pydantic_models import dump_dataclass, is_pydantic_dataclass
 
 _ENCODER = msgspec.json.Encoder(enc_hook=encode_like_event_data)
 
 
 def encode_for_client(value: object, encoder: msgspec.json.Encoder = _ENCODER) -> bytes:
-    """Encode ``value`` without the dataclass fields whose names start with an underscore."""
-    text = encoder.encode(value)
-    # msgspec has no option to skip these fields. Most data has none, so the slow copy is rarely needed.
-    return encoder.encode(_public(value)) if b'"_' in text else text
+    """Encode ``value`` without the dataclass fields that are excluded, or whose names start with an underscore."""
+    # msgspec has no option to skip these fields. Most data is plain JSON, so the slow copy is rarely needed.
+    try:
+        orjson.dumps(value, option=orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_NON_STR_KEYS)
+    except orjson.JSONEncodeError:
+        value = _public(value)
+    return encoder.encode(value)
 
 
 def _public(value: Any) -> Any:
@@ -40,6 +45,8 @@ def _public(value: Any) -> Any:
         for name in value.__struct_fields__:
             msgspec.structs.force_setattr(struct, name, _public(getattr(value, name)))
         return struct
+    if is_pydantic_dataclass(value):
+        return dump_dataclass(value)
     fields = dataclasses.fields(value) if dataclasses.is_dataclass(value) else getattr(value, "__attrs_attrs__", None)
     if fields is None:
         return value

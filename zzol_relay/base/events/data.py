@@ -27,7 +27,13 @@ import msgspec
 import orjson
 
 from zzol_relay.base.errors import InvalidEventError, PayloadTooLargeError
-from zzol_relay.base.events.pydantic_models import dump_model, encode_model, is_model
+from zzol_relay.base.events.pydantic_models import (
+    dump_dataclass,
+    dump_model,
+    encode_model,
+    is_model,
+    is_pydantic_dataclass,
+)
 from zzol_relay.base.events.unencodable import unencodable
 
 _MAX_DEPTH = 254
@@ -38,7 +44,7 @@ _TOO_LARGE = 2**1024 - 2**970
 """The smallest integer that overflows a double."""
 _MAX_UNCHECKED_BYTES = 308
 """JSON up to this length is too short to contain an oversized integer or to exceed the nesting limit."""
-_OPTIONS = orjson.OPT_PASSTHROUGH_DATETIME
+_OPTIONS = orjson.OPT_PASSTHROUGH_DATETIME | orjson.OPT_PASSTHROUGH_DATACLASS
 _STRING = re.compile(rb'"(?:[^"\\]++|\\.)*+"')
 _DOWN, _UP = b"\x01", b"\xff"
 """1 and -1 as signed bytes."""
@@ -227,11 +233,20 @@ def _encode_other(value: object) -> object:
         return value.isoformat()
     if is_model(value):
         return dump_model(value)
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        return _public_fields(value)
     if isinstance(value, Decimal):
         if not value.is_finite():
             raise unencodable(_NOT_FINITE)
         return str(value)
     raise unencodable(f"a value of type {type(value).__name__} is not JSON")
+
+
+def _public_fields(dataclass: Any) -> object:
+    if is_pydantic_dataclass(dataclass):
+        return dump_dataclass(dataclass)
+    names = getattr(dataclass, "__dict__", None) or [field.name for field in dataclasses.fields(dataclass)]
+    return {name: getattr(dataclass, name) for name in names if not name.startswith("_")}
 
 
 def _encode_converted(data: object, error: BaseException) -> bytes:
@@ -275,9 +290,7 @@ def _converted(value: object) -> object:
     if is_model(value):
         return _converted(dump_model(value))
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        names = getattr(value, "__dict__", None) or [field.name for field in dataclasses.fields(value)]
-        # Skip private attributes, as orjson does.
-        value = {name: getattr(value, name) for name in names if not name.startswith("_")}
+        return _converted(_public_fields(value))
     if isinstance(value, dict):
         converted = dict(zip(map(key_as_text, value), map(_converted, value.values()), strict=True))
         if len(converted) < len(value):

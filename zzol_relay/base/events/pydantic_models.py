@@ -6,6 +6,7 @@ call this module only for types that they don't recognize, so it adds no overhea
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import sys
 from collections import deque
@@ -26,6 +27,23 @@ def is_model(value: object) -> bool:
 def is_model_class(value: object) -> bool:
     module = sys.modules.get("pydantic.main")
     return isinstance(value, type) and issubclass(value, getattr(module, "BaseModel", ()))
+
+
+def is_pydantic_dataclass(value: object) -> bool:
+    return hasattr(type(value), "__pydantic_serializer__") and dataclasses.is_dataclass(value)
+
+
+def dump_dataclass(value: Any) -> object:
+    """Dump a Pydantic dataclass like a model, so that its serializers and excluded fields apply."""
+    dump = type(value).__pydantic_serializer__.to_python
+    try:
+        written = dump(value, mode="json", warnings=False)
+        check_dump(dump(value, warnings=False), written)
+    except (ValueError, TypeError) as error:
+        raise unencodable(f"the dataclass {type(value).__name__} is not JSON: {error}") from None
+    if not isinstance(written, dict):
+        return written
+    return {name: each for name, each in written.items() if not name.startswith("_")}
 
 
 def encode_model(value: object) -> object:
