@@ -24,6 +24,8 @@ Level = Literal["READ COMMITTED", "READ UNCOMMITTED"]
 
 _LEVEL = "zzol_lookup_level"
 """Key in the connection's ``info`` for its current isolation level."""
+_SERVER = "SELECT @@server_id AS zzol_server, @@hostname, @@port"
+"""The label lets a proxy's rule for the relay's tables route this query like the lookups."""
 
 
 class Lookups:
@@ -60,6 +62,17 @@ class Lookups:
         if caller.dialect.is_async:
             return await_(self._thread.run(self._read_or_reconnect, query, level))
         return self._read_or_reconnect(query, level)
+
+    def reconnect_if_elsewhere(self, caller: Connection) -> bool:
+        """Drop the connection and return True if it doesn't lead to the caller's server, as after a switchover."""
+
+        def server_of(connection: Connection) -> tuple[Any, ...]:
+            return tuple(connection.exec_driver_sql(_SERVER).one())
+
+        is_elsewhere = server_of(caller) != self.read(caller, server_of, "READ COMMITTED")
+        if is_elsewhere:
+            self.dispose()
+        return is_elsewhere
 
     def dispose(self, *, close: bool = True) -> None:
         """Drop the connection. In a forked child, pass ``close=False`` to leave it open for the parent."""
