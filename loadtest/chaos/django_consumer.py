@@ -30,7 +30,7 @@ def django_relay(activities: Collection[str], rng: random.Random, log: ActionLog
         handled = _model("chaos_handled", entry_id=models.TextField())
         committed = _model("chaos_committed")
 
-        @consumer("chaos", stream="room")
+        @consumer("chaos", stream="room", on_replay="apply")
         def handle(event: InboundEvent) -> None:
             assert event.event_id is not None
             handled.objects.create(event_id=event.event_id.bytes, entry_id=event.entry_id)

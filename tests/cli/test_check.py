@@ -96,8 +96,8 @@ def test_the_needed_privileges_depend_on_the_role(engine, migrated, durable_redi
     deletes = "denied: " + ", ".join(f"DELETE on zzol_{table}" for table in tables)
     assert denied == {
         "app": (deletes, "denied: XREAD"),
-        "worker": (deletes, "denied: PING"),
-        "operator": ("denied: DELETE on zzol_relay_pause", "denied: PING"),
+        "worker": (deletes, "denied: XREAD, PING"),
+        "operator": ("denied: DELETE on zzol_relay_logout, DELETE on zzol_relay_pause", "denied: PING"),
     }
     assert check(*urls, "--role", "somebody").code == 2
 

@@ -74,9 +74,8 @@ class Shop:
     @contextlib.asynccontextmanager
     async def consuming(self, handler, numbers, settings=None, **options):
         self.relay = self.make(on=self.engine, consumer_concurrency=1, **settings or {})
-        self.relay.consumer("billing", stream="orders", **{"max_attempts": 2, "own_transaction": False} | options)(
-            handler
-        )
+        defaults = {"max_attempts": 2, "own_transaction": False, "on_replay": "apply"}
+        self.relay.consumer("billing", stream="orders", **defaults | options)(handler)
         add_numbers(self.redis, "A", numbers)
         async with self.relay:
             yield

@@ -121,7 +121,7 @@ def test_a_rejected_event_alone_becomes_a_dead_letter_and_is_replayed(
     add_numbers(redis_client, "A", [1, 2, 3])
     add_numbers(redis_client, "B", [4, 5])
     redis_client.xadd(KEY, {"no": "event"})
-    relay = start()
+    relay = start(declare={"on_replay": "apply"})
     wait_until(lambda: group_is_done(redis_client))
     assert (backend.of("orders:A"), backend.of("orders:B")) == ([1, 3], [4, 5])
     letters = relay.consumer_dead_letters

@@ -49,7 +49,9 @@ def test_every_command_exists(words):
 
 
 def test_every_variable_exists():
-    texts = [path.read_text() for path in (*(DOCS / name for name in PAGES), *(DOCS / "deploy").glob("*"))]
+    # The upgrade pages name the variables that were removed.
+    pages = (DOCS / name for name in PAGES if "upgrading" not in name)
+    texts = [path.read_text() for path in (*pages, *(DOCS / "deploy").glob("*"))]
     known = {field.upper() for field in (*Settings.__struct_fields__, *_SERVER_VARIABLES)}
     for name in {name for text in texts for name in re.findall(r"\bZZOL_([A-Z_]+)", text)}:
         assert name.removesuffix("_FILE") in known, name

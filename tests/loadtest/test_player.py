@@ -41,7 +41,7 @@ def test_no_objection_of_a_watcher_is_lost(watcher, said):
     player = player_on(Mock(), objections.append)
     player.watch(watcher)
     try:
-        player._notify_watcher({"deck": [7]})
+        player._notify_watcher({"deck": [7]}, "room:A", None)
     except BaseException as error:
         raise AssertionError("it would end the task that reads the WebSocket") from error
     assert [said in str(each) for each in objections] == [True]

@@ -473,7 +473,9 @@ def test_a_backup_from_before_a_change_of_shards(engine, relay, redis_client):
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-def test_a_backup_that_names_entries_from_before_a_change_of_shards(engine, make_relay, redis_client):
+def test_a_backup_that_names_entries_from_before_a_change_of_shards(engine, make_relay, redis_client, monkeypatch):
+    # The ids that are ahead stand for entries from one millisecond, and not for a clock that is wrong.
+    monkeypatch.setattr("zzol_relay.reshard.resharding.Resharding._require_clock_past_entries", lambda *_: None)
     relay = make_relay(engine, [Stream(name="room", shards=4)], **BY_HAND)
     keys = stream_keys("zzol", "room", 4)
     channels = [f"room:{number}" for number in range(16)]
