@@ -23,8 +23,8 @@ from zzol_relay.outbox.repeated_ids import IN_OUTBOX, repeated_id
 from zzol_relay.outbox.sql.prepared import PreparedSql
 from zzol_relay.outbox.sql.sequences import Sequences
 
-_MIN_BATCH = 3
-"""Fewer events are written one by one, which takes no more statements than a batch, and less CPU time."""
+_MIN_BATCH = 4
+"""Fewer events are written one by one. A batch would save two statements at most, and take more CPU time."""
 _MAX_IDS = 500
 """Maximum number of event IDs in one ``IN (...)``. A very long list would make the server scan the whole table."""
 _MAX_STATEMENT_BYTES = 512 * 1024
