@@ -20,5 +20,7 @@ GRANT SELECT, INSERT, UPDATE ON `game`.`zzol_relay_check` TO 'zzol_app'@'%';
 GRANT SELECT, INSERT, UPDATE ON `game`.`zzol_relay_stream` TO 'zzol_app'@'%';
 GRANT SELECT, INSERT, UPDATE, DELETE ON `game`.`zzol_relay_failure` TO 'zzol_app'@'%';
 GRANT SELECT ON `game`.`zzol_relay_pause` TO 'zzol_app'@'%';
+GRANT SELECT, DELETE ON `game`.`zzol_relay_job` TO 'zzol_app'@'%';
+GRANT SELECT, UPDATE, DELETE ON `game`.`zzol_relay_job_item` TO 'zzol_app'@'%';
 GRANT SELECT, INSERT, UPDATE, DELETE ON `game`.`zzol_relay_block` TO 'zzol_app'@'%';
 GRANT SELECT ON `game`.`zzol_alembic_version` TO 'zzol_app'@'%';

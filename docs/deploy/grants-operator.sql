@@ -19,5 +19,7 @@ GRANT SELECT ON `game`.`zzol_relay_check` TO 'zzol_operator'@'%';
 GRANT SELECT, UPDATE (durable_epoch) ON `game`.`zzol_relay_stream` TO 'zzol_operator'@'%';
 GRANT SELECT, UPDATE (next_at) ON `game`.`zzol_relay_failure` TO 'zzol_operator'@'%';
 GRANT SELECT, INSERT, DELETE ON `game`.`zzol_relay_pause` TO 'zzol_operator'@'%';
+GRANT SELECT, INSERT, UPDATE ON `game`.`zzol_relay_job` TO 'zzol_operator'@'%';
+GRANT SELECT, INSERT, UPDATE (outcome, other_actor, waits_for) ON `game`.`zzol_relay_job_item` TO 'zzol_operator'@'%';
 GRANT SELECT, INSERT, UPDATE ON `game`.`zzol_relay_block` TO 'zzol_operator'@'%';
 GRANT SELECT ON `game`.`zzol_alembic_version` TO 'zzol_operator'@'%';

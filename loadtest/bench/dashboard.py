@@ -85,12 +85,15 @@ class _Dashboard:
         return self._request("GET", path)[1]
 
     def time(self, path: str, form: list[tuple[str, str]] | None = None) -> float:
-        """Return a request's duration in milliseconds. The request is a POST if ``form`` is given."""
-        body = None if form is None else urlencode(form)
-        return self._request("GET" if form is None else "POST", path, body)[0] * 1000
+        """Return a request's duration in milliseconds. ``form`` has the URL's parameters."""
+        return self._request("GET", path if form is None else f"{path}?{urlencode(form)}")[0] * 1000
 
-    def _request(self, method: str, path: str, body: str | None = None) -> tuple[float, str]:
-        headers = {"Authorization": f"Bearer {_TOKEN}", "Accept": "text/html"}
+    def time_search(self, path: str, text: str) -> float:
+        """Return the duration of a payload search in milliseconds, which includes the page that its form leads to."""
+        return self._request("POST", path, urlencode({"payload": text}))[0] * 1000
+
+    def _request(self, method: str, path: str, body: str | None = None, cookie: str = "") -> tuple[float, str]:
+        headers = {"Authorization": f"Bearer {_TOKEN}", "Accept": "text/html", "Cookie": cookie}
         if body is not None:
             headers["Content-Type"] = "application/x-www-form-urlencoded"
         with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self._port, timeout=60)) as connection:
@@ -102,6 +105,10 @@ class _Dashboard:
             took = time.perf_counter() - started
         if response.status >= 400:
             raise RuntimeError(f"{path}: {response.status}")
+        if method == "POST" and response.status == 303:
+            cookie = response.headers.get("Set-Cookie", "").partition(";")[0]
+            more, page = self._request("GET", response.headers["Location"], cookie=cookie)
+            took += more
         return took, page
 
     @contextlib.contextmanager
@@ -223,7 +230,7 @@ def _incident_requests(dashboard: _Dashboard, quick: bool) -> dict[str, Callable
         "incident_cause": lambda: dashboard.time(f"{path}?{urlencode(cause)}"),
         "incident_cause_preview": lambda: dashboard.time(f"{path}/preview", [("do", "replay-matching"), *cause]),
         "incident_group": lambda: dashboard.time(f"{path}?{urlencode(group)}"),
-        "incident_payload": lambda: dashboard.time(path, [("payload", "a")]),
+        "incident_payload": lambda: dashboard.time_search(path, "a"),
         "incident_preview": lambda: dashboard.time(f"{path}/preview", [("do", "replay-matching"), *group]),
     }
 

@@ -11,7 +11,7 @@ from tests.support.undone import add_undone
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 
 LISTS = (
-    "dead-letters list",
+    "dead-letters list --outbox",
     "dead-letters list --consumers",
     "dead-letters audit",
     "retries list",

@@ -8,11 +8,11 @@ import pytest
 
 from tests.support.cli import run_cli, run_on_a_terminal
 from tests.support.dead_letter_commands import CONSUMERS, OUTBOX, Operator, operator  # noqa: F401 - a fixture
-from tests.support.outbox import add_consumer_dead_letter
+from tests.support.outbox import add_consumer_dead_letter, execute
 
 
 def test_list_shows_dead_letters_without_payloads(operator):
-    listed, of_consumers = operator.run("list", "--json"), operator.run("list", "--consumers", "--json")
+    listed, of_consumers = operator.run("list", "--outbox", "--json"), operator.run("list", "--consumers", "--json")
     assert [row["event_id"] for row in listed.json] == operator.events[:3]
     assert [(row["id"], row["consumer"], row["event_id"]) for row in of_consumers.json] == [
         (1, "billing", str(uuid.UUID(int=1))), (2, "billing", None), (3, "mail", str(uuid.UUID(int=3))),
@@ -22,14 +22,14 @@ def test_list_shows_dead_letters_without_payloads(operator):
 
 @pytest.mark.extended
 def test_list_in_a_pipe_prints_one_line_each_without_control_characters(operator):
-    rows, of_consumers = operator.run("list").rows, operator.run("list", "--consumers").rows
+    rows, of_consumers = operator.run("list", "--outbox").rows, operator.run("list", "--consumers").rows
     assert [len(row) for row in (*rows, *of_consumers)] == [8] * 4 + [9] * 4
     assert [row[1] for row in rows[1:]] == operator.events[:3]
     assert {row[-1] for row in (*rows[1:], *of_consumers[1:])} == {r"ERR\tno\n\x1b[31mred"}
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("kind", [(), ("--consumers",)], ids=["outbox", "consumers"])
+@pytest.mark.parametrize("kind", [("--outbox",), ("--consumers",)], ids=["outbox", "consumers"])
 def test_list_continues_after_a_number(operator, kind):
     first = operator.run("list", *kind, "--json", "--limit", "2").json
     rest = operator.run("list", *kind, "--json", "--after", str(first[-1]["id"])).json
@@ -43,6 +43,8 @@ def test_list_continues_after_a_number(operator, kind):
         ("--channel room:r2", 1),
         ("--channel room --type room.created --newer-than 1h --error RED", 3),
         ("--older-than 2m", 0),
+        ("--error RED", 6),
+        ("--outbox", 3),
         ("--consumer mail", 1),
         ("--consumers --channel orders --error RED", 3),
         ("--consumers --type paid --older-than 2m", 0),
@@ -52,36 +54,62 @@ def test_list_counts_what_matches(operator, filters, count):
     assert operator.run("list", "--count", *filters.split()).out == f"{count}\n"
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("command", ["list", "list --count", "errors"])
-def test_an_empty_outbox_points_to_consumer_dead_letters(operator, command):
-    operator.run("discard", "--all", "--yes")
-    assert "consumer dead letters: 3. Add --consumers" in operator.run(*command.split()).err
-    assert operator.run(*command.split(), "--consumers").err == ""
+def test_list_and_errors_cover_both_kinds(operator):
+    assert [row[:2] for row in operator.run("list").rows[1:]] == [
+        *[["(outbox)", "-"]] * 3, ["billing", "1"], ["billing", "2"], ["mail", "3"],
+    ]  # fmt: skip
+    assert sum(int(row[1]) for row in operator.run("errors").rows[1:]) == 6
+    hint = operator.run("list", "--limit", "3").err
+    assert "Add --outbox --after 3 for the next page, or --count. Add --consumers" in hint
+    assert "Add --consumers --after 1 " in operator.run("list", "--limit", "4").err
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("command", ["list", "errors", "replay --all --yes --type x", "discard --all --yes --type x"])
-def test_each_kind_points_to_the_other_while_that_has_entries(operator, command):
-    assert "also consumer dead letters: 3. Add --consumers" in operator.run(*command.split()).err
-    assert "also dead letters in the outbox: 3. Leave out" in operator.run(*command.split(), "--consumers").err
-    operator.run("discard", "--all", "--consumers", "--yes")
-    assert operator.run(*command.split()).err == ""
+@pytest.mark.parametrize("command", ["replay", "discard", "replay --out-of-order"])
+def test_all_without_a_kind_only_prints_both_counts(operator, command):
+    before = operator.statuses(OUTBOX), operator.statuses(CONSUMERS)
+    answer = operator.run(*command.split(), "--all", "--yes", "--channel", "room")
+    assert (answer.code, answer.out) == (2, "outbox 3\nconsumers 0\n")
+    assert (operator.statuses(OUTBOX), operator.statuses(CONSUMERS)) == before
+
+
+def test_an_event_id_selects_its_only_dead_letter_of_either_kind(operator):
+    of_mail = str(uuid.UUID(int=3))
+    assert ["consumer", "mail"] in operator.run("show", of_mail).rows
+    assert operator.run("replay", of_mail, "--outbox").code == 1
+    assert operator.run("replay", of_mail, operator.events[0], "1").out == "replayed 3\n"
+    assert operator.statuses(CONSUMERS)[:3] == ["PENDING", "DEAD_LETTER", "PENDING"]
+    assert "skipped 1 event: already replayed by " in operator.run("replay", of_mail).err
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("command", ["show", "replay", "discard --yes"])
-def test_the_event_id_of_a_consumer_dead_letter_leads_to_its_numbers(operator, command):
-    event_id = uuid.UUID(int=3)
-    add_consumer_dead_letter(operator.engine, 5, event_id=event_id.bytes)
-    before = operator.statuses(CONSUMERS)
-    answer = operator.run(*command.split(), str(event_id))
+def test_an_event_id_with_several_dead_letters_is_refused(operator, command):
+    event_id = operator.events[0]
+    for number, consumer in ((5, "billing"), (6, "mail")):
+        add_consumer_dead_letter(operator.engine, number, consumer=consumer, event_id=uuid.UUID(event_id).bytes)
+    before = operator.statuses(OUTBOX), operator.statuses(CONSUMERS)
+    answer = operator.run(*command.split(), event_id)
     assert answer.code == 1
-    for consumer, number in (("mail", 3), ("billing", 5)):
-        assert f"consumer {consumer}. Run 'zzol-relay dead-letters {command.split()[0]} {number}'" in answer.err
-    assert operator.statuses(CONSUMERS) == before
-    discarded = uuid.UUID(int=4)
-    assert "consumer" not in operator.run(*command.split(), str(discarded)).err
+    assert "(5 for billing, 6 for mail), or add --outbox" in answer.err
+    assert (operator.statuses(OUTBOX), operator.statuses(CONSUMERS)) == before
+    for option in (["--outbox"], ["--consumer", "mail"]):
+        assert operator.run(*command.split(), event_id, *option).code == 0
+    assert operator.statuses(CONSUMERS)[4] == "DEAD_LETTER"
+
+
+@pytest.mark.extended
+def test_a_discard_names_its_letter_and_skips_it_if_it_changes_at_the_prompt(operator, monkeypatch):
+    questions = []
+
+    def fail_again(question, yes):
+        questions.append(question)
+        execute(operator.engine, "UPDATE zzol_inbox_dead_letter SET updated_at = '2999-01-01 00:00:00.000000'")
+
+    monkeypatch.setattr("zzol_relay.cli.dead_letters.confirm", fail_again)
+    answer = operator.run("discard", "3")
+    assert questions == [f"{uuid.UUID(int=3)}: paid in 'orders:o3' for mail\nPermanently discard 1 dead letter?"]
+    assert (answer.code, answer.out) == (1, "discarded 0\n")
+    assert "failed again since the preview" in answer.err
 
 
 @pytest.mark.extended
@@ -89,7 +117,7 @@ def test_a_number_from_the_list_of_the_outbox_gets_a_warning_before_the_question
     unconfirmed = operator.run("discard", "1")
     assert unconfirmed.code == 2
     assert "To select the outbox dead letter in row 1, give its event ID" in unconfirmed.err
-    operator.run("discard", "--all", "--yes")
+    operator.run("discard", "--all", "--outbox", "--yes")
     assert operator.run("discard", "1", "--yes").err == ""
 
 
@@ -114,7 +142,7 @@ def test_a_mistyped_consumer_leads_to_those_that_have_dead_letters(operator, com
 def test_the_notes_on_consumers_work_on_a_server(engine, database_url, redis_server):
     add_consumer_dead_letter(engine, 7)
     operator = Operator(engine, {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url})
-    assert "dead-letters replay 7" in operator.run("replay", str(uuid.UUID(int=7))).err
+    assert ["id", "7"] in operator.run("show", str(uuid.UUID(int=7))).rows
     assert "Consumers with dead letters: billing." in operator.run("list", "--consumer", "Billing").err
 
 
@@ -149,7 +177,7 @@ def test_replay_and_discard_ignore_rows_that_are_not_dead_letters(operator):
         last = operator.statuses(table)[3]
         replayed = operator.run("replay", ids[0], ids[3], ids[0])
         assert (replayed.code, replayed.out) == (0, "replayed 1\n")
-        assert "1 of 2 are not dead letters" in replayed.err
+        assert "skipped 1 event: " in replayed.err
         assert operator.run("replay", ids[3]).code == 1
         refused = operator.run("discard", ids[1])
         assert refused.code == 2, "there is no terminal to ask for confirmation"
@@ -158,16 +186,18 @@ def test_replay_and_discard_ignore_rows_that_are_not_dead_letters(operator):
         assert operator.statuses(table) == ["PENDING", "DISCARDED", "DEAD_LETTER", last]
     audit = operator.run("audit").rows
     assert [row[2:] for row in audit[1:4]] == [
-        ["consumer-discard", "1", "2"], ["consumer-replay", "0", "4"], ["consumer-replay", "1", "1 and 1 more"],
-    ]  # fmt: skip
-    assert audit[4][2:] == ["discard", "1", operator.events[1]]
+        ["consumer-discard", "1", "2 (in orders:o2): 1 invalid for billing"],
+        ["consumer-replay", "0", "4; 1 skipped"],
+        ["consumer-replay", "1", f"{uuid.UUID(int=1)} (in orders:o1): 1 paid for billing; 1 skipped"],
+    ]
+    assert audit[4][2:] == ["discard", "1", f"{operator.events[1]} (in room:r1): 1 room.created"]
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize(("command", "status"), [("replay", "PENDING"), ("discard", "DISCARDED")])
 @pytest.mark.parametrize(
     ("table", "filters", "rest"),
-    [(OUTBOX, "--channel room:r2", ""), (CONSUMERS, "--consumer mail --error red", "--consumers")],
+    [(OUTBOX, "--outbox --channel room:r2", "--outbox"), (CONSUMERS, "--consumer mail --error red", "--consumers")],
     ids=["outbox", "consumers"],
 )
 def test_all_that_match(operator, command, status, table, filters, rest):
@@ -182,7 +212,7 @@ def test_all_that_match(operator, command, status, table, filters, rest):
 
 @pytest.mark.extended
 def test_a_terminal_asks_for_confirmation_with_the_count(operator):
-    arguments = ("dead-letters", "discard", "--all", "--channel", "room")
+    arguments = ("dead-letters", "discard", "--all", "--outbox", "--channel", "room")
     code, screen = run_on_a_terminal(*arguments, answer="y", **operator.env)
     assert code == 0
     assert "Permanently discard 3 dead letters (channel room)? [y/N]" in screen
@@ -203,22 +233,25 @@ def test_the_history_of_an_event_has_no_action_that_left_it_alone(operator, comm
 
     assert actions(dead) == [command]
     assert actions(pending) == []
-    assert [row[2:] for row in operator.run("audit").rows[1:]] == [[command, "0", pending], [command, "1", dead]]
+    rows = operator.run("audit").rows[1:]
+    assert [[*row[2:4], row[4][:36]] for row in rows] == [[command, "0", pending], [command, "1", dead]]
 
 
 @pytest.mark.extended
 def test_audit_shows_the_filter_and_the_events(operator):
-    operator.run("discard", "--all", "--error", "red", "--yes")
+    operator.run("discard", "--all", "--outbox", "--error", "red", "--yes")
     (entry,) = operator.run("audit", "--json").json
     assert (entry["action"], entry["affected"]) == ("discard", 3)
-    assert entry["detail"] == {"filter": {"error": "red"}, "event_ids": operator.events[:3]}
+    assert (entry["detail"]["filter"], entry["detail"]["event_ids"]) == ({"error": "red"}, operator.events[:3])
+    assert entry["detail"]["letters"] == [{"consumer": "", "type": "room.created", "cause": "", "count": 3}]
     (_, row) = operator.run("audit", "--limit", "1").rows
-    assert row[2:] == ["discard", "3", f'{{"filter":{{"error":"red"}}}} {operator.events[0]} and 2 more']
+    what = f'{{"filter":{{"error":"red"}}}} {operator.events[0]} and 2 more (first in room:r0): 3 room.created'
+    assert row[2:] == ["discard", "3", what]
 
 
 @pytest.mark.extended
 def test_a_terminal_shows_filters_in_words(operator):
-    arguments = ("dead-letters", "discard", "--all", "--newer-than", "100m", "--error", "red")
+    arguments = ("dead-letters", "discard", "--all", "--outbox", "--newer-than", "100m", "--error", "red")
     _, screen = run_on_a_terminal(*arguments, answer="y", **operator.env)
     assert '3 dead letters (error contains "red", newer than 1 h 40 min)?' in screen
     _, screen = run_on_a_terminal("dead-letters", "audit", answer="", **operator.env)
@@ -228,4 +261,4 @@ def test_a_terminal_shows_filters_in_words(operator):
 def test_the_help_states_the_order_of_consumer_dead_letters(operator):
     add_consumer_dead_letter(operator.engine, 5, consumer="audit")
     assert [row["id"] for row in operator.run("list", "--consumers", "--json").json] == [5, 1, 2, 3]
-    assert "sorted by consumer" in " ".join(operator.run("list", "--help").out.split())
+    assert "then each consumer's" in " ".join(operator.run("list", "--help").out.split())

@@ -42,8 +42,8 @@ def test_the_table_shows_the_status_and_payloads_only_on_request(operator):
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
-        ("list --status all", "need --consumers"),
-        ("list --since 2h", "need --consumers"),
+        ("list --outbox --status all", "--outbox doesn't go with"),
+        ("list --outbox --since 2h", "--outbox doesn't go with"),
         ("list --consumers --since 1h --until 2h", "earlier than --until"),
         ("list --consumers --since yesteryear", "ISO 8601"),
         ("replay --all --consumers --yes --status all", "No such option"),

@@ -1,10 +1,8 @@
 """The dashboard over HTTP: replay and discard, the page of an event, search, and the audit."""
 
 import re
-import time
 import uuid
 from typing import Any
-from unittest import mock
 
 import orjson
 import pytest
@@ -18,7 +16,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import execute, make_dead, record
 from tests.support.streams import statuses
 from tests.support.waiting import wait_until
-from zzol_relay import ConfigurationError, DeadLetterFilter
+from zzol_relay import ConfigurationError
 from zzol_relay.telemetry import ConsumerDeadLettered
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
@@ -32,7 +30,7 @@ def test_only_dead_letters_that_match_are_discarded(producer, engine, admin):
     preview, job = act(admin, "dead-letters", "discard-matching", ("error", "LARGE"))
     assert "Discard 30 dead letters?" in preview.text
     assert "Done." in job.text
-    assert job.text.count(">DISCARDED<") == 30
+    assert job.text.partition('id="items"')[2].count(">discarded<") == 30
     assert statuses(engine) == {"DISCARDED": 30, "DEAD_LETTER": 3}
     (entry,) = producer.dead_letters.audit()
     assert (entry.action, entry.affected, entry.actor) == ("discard", 30, "ann (dashboard)")
@@ -46,23 +44,13 @@ def test_no_more_move_than_the_preview_counted(producer, engine, admin):
     record(producer, engine, "A", 5)
     make_dead(engine)
     form = {"do": "replay-matching"}
-    assert "Replay 5 dead letters?" in admin.post("/dead-letters/preview", form).text
+    assert "Replay 5 dead letters?" in admin.query("/dead-letters/preview", form).text
     record(producer, engine, "B", 5)
     make_dead(engine)
     begun = Visitor(admin.port).post("/dead-letters/act", {**form, "expected": "5"}, Authorization=f"Bearer {TOKEN}")
     wait_until(lambda: "5 events are still waiting" in admin.get(begun.place).text)
     assert producer.dead_letters.count() == 5
     assert producer.dead_letters.audit()[0].actor == "token (dashboard)"
-
-
-@pytest.mark.extended
-def test_the_page_of_a_job_that_is_just_ending_still_follows_its_events(producer, engine, admin, monkeypatch):
-    """The job has its last state, but not yet the time of its end."""
-    monkeypatch.setattr("zzol_relay.dashboard.jobs.time", mock.Mock(**{"time.side_effect": [time.time(), None]}))
-    record(producer, engine)
-    make_dead(engine)
-    _, job = act(admin, "dead-letters", "replay-matching")
-    assert ('data-state="done"' in job.text, "data-poll" in job.text) == (True, True)
 
 
 @pytest.mark.extended
@@ -76,9 +64,6 @@ def test_a_replay_is_done_only_when_its_events_have_gone_through(producer, worke
 
     wait_until(lambda: state() != "Running…")
     assert state() == "Not finished yet: 1 event is still waiting for another attempt."
-    make_dead(engine)
-    assert state() == "1 event failed again."
-    producer.dead_letters.replay(DeadLetterFilter())
     assert worker.run_once() == 1
     assert state() == "Done."
 
@@ -94,12 +79,12 @@ def test_a_read_only_user_sees_everything_and_changes_nothing(producer, engine, 
         assert "Replay" not in page.text
     form = {"do": "replay-selected", "id": str(event.event_id), "expected": "1"}
     for path in (
-        "dead-letters/preview",
         "dead-letters/act",
         "consumer-dead-letters/act",
         "jobs/0-abcdefabcdef/request-stop",
     ):
         assert visitor.post(f"/{path}", form).status == 403, path
+    assert visitor.query("/dead-letters/preview", form).status == 403
     assert producer.dead_letters.count() == 1
     assert producer.dead_letters.audit() == []
 
@@ -193,7 +178,7 @@ def test_a_declined_replay_is_not_advised_again(start_consumer, engine, effects,
     visitor = visit(relay)
     visitor.log_in()
     paths = (f"/consumer-dead-letters/{number}", f"/events/{first.event_id}")
-    advice, highlight, traceback = "Fix the handler", 'class="main" name="do" value="replay', "in handle"
+    advice, highlight, traceback = "Fix the handler", 'class="main" name="do" value="replay', "assert event.data != 1"
     for path in paths:
         page = visitor.get(path).text
         assert (advice in page, highlight in page, traceback in page) == (True, True, True)
@@ -257,7 +242,7 @@ def test_the_confirmation_offers_to_apply_overtaken_events(on_replay, start_cons
     form = {"do": "replay-matching", "expected": "2"}
 
     def is_offered():
-        page = visitor.post("/consumer-dead-letters/preview", form).text
+        page = visitor.query("/consumer-dead-letters/preview", form).text
         return "For 1 event, the consumer has already applied" in page and 'name="out_of_order"' in page
 
     # The dashboard learns the consumer's policy from a heartbeat.

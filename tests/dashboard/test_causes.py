@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from sqlalchemy import event
 
-from tests.dashboard.forms import LIST, REPLAYED, confirm, fields, listed, words
+from tests.dashboard.forms import LIST, REPLAYED, confirm, fields, listed, search, words
 from tests.support.dashboard import PASSWORD, READONLY, Visitor, served
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import TABLES, add_consumer_dead_letter, column, execute, make_dead, record
@@ -54,7 +54,7 @@ def test_the_largest_cause_comes_first_and_is_moved_alone(engine, admin, path, a
     ]
     assert listed(follow(admin, page, "with other messages")) == ids[::-1]
     assert listed(follow(admin, page, "# for cus_a")) == [ids[-1], ids[0]]
-    preview = admin.post(f"{path}/preview", fields(page, '/preview"') | {"do": f"{action}-matching"})
+    preview = admin.query(f"{path}/preview", fields(page, '/preview"') | {"do": f"{action}-matching"})
     assert "12 HTTPError: 404 for …" in words(preview)
     assert f"1 {same}" in words(preview)
     assert "KeyError" not in preview.text
@@ -66,12 +66,13 @@ def test_the_largest_cause_comes_first_and_is_moved_alone(engine, admin, path, a
 
 
 def test_a_preview_says_whose_errors_it_lists(engine, admin, monkeypatch):
-    monkeypatch.setattr("zzol_relay.dashboard.failure_lists._MAX_GROUPED_ROWS", 2)
+    monkeypatch.setattr("zzol_relay.dashboard.confirmations._MAX_READ_ROWS", 2)
     for number, error in enumerate(("<b>", None, "third"), 1):
         add_consumer_dead_letter(engine, number, last_error=error)
-    preview = words(admin.post(f"{LIST}/preview", {"do": "discard-matching"}))
-    assert "Discard 3 consumer dead letters? 1 No message 1 <b> These errors cover only the first 2 events." in preview
-    assert "letter? 1 third Each" in words(admin.post(f"{LIST}/preview", {"do": "discard-selected", "id": "3"}))
+    preview = words(admin.query(f"{LIST}/preview", {"do": "discard-matching"}))
+    assert "Discard 3 consumer dead letters?" in preview
+    assert "1 No message 1 <b> These errors cover only the first 2 events." in preview
+    assert " 1 third Each" in words(admin.query(f"{LIST}/preview", {"do": "discard-selected", "id": "3"}))
 
 
 def test_an_invalid_cause_is_refused(admin):
@@ -123,9 +124,9 @@ def test_a_replay_takes_what_the_search_found_and_the_database_never_sees_the_te
 
     event.listen(type(engine), "before_cursor_execute", note)
     try:
-        page = admin.post(LIST, {"payload": '"name": "ZOË secret'})
+        page = search(admin, LIST, '"name": "ZOË secret')
         add(engine, 1, '{"name":"zoë secret"}'.encode())
-        preview = admin.post(f"{LIST}/preview", fields(page, 'id="letters"') | {"do": "replay-found"})
+        preview = admin.query(f"{LIST}/preview", fields(page, 'id="letters"') | {"do": "replay-found"})
         confirm(admin, LIST, preview)
     finally:
         event.remove(type(engine), "before_cursor_execute", note)
@@ -136,13 +137,13 @@ def test_a_replay_takes_what_the_search_found_and_the_database_never_sees_the_te
     assert any("insert into zzol_relay_audit" in each for each in sent)
     assert not any("ë secret" in each for each in sent)
     assert admin.post(f"{LIST}/act", {"do": "discard-matching", "payload": "Bob", "expected": "9"}).status == 400
-    assert admin.post(f"{LIST}/act", {"do": "discard-found", "found": "", "expected": "9"}).status == 400
+    assert admin.post(f"{LIST}/act", {"do": "discard-found", "rows": "", "expected": "9"}).status == 400
 
 
 @pytest.mark.extended
 def test_a_dead_letter_from_after_the_preview_replaces_none_that_was_counted(engine, admin):
     add_consumer_dead_letter(engine, 1, consumer="mail")
-    preview = admin.post(f"{LIST}/preview", {"do": "replay-matching"})
+    preview = admin.query(f"{LIST}/preview", {"do": "replay-matching"})
     add_consumer_dead_letter(engine, 2, consumer="billing")
     confirm(admin, LIST, preview)
     assert column(engine, REPLAYED) == [1]
@@ -157,7 +158,7 @@ def test_hidden_payloads_are_neither_shown_nor_searched(producer, engine, option
         reader = Visitor(port)
         reader.log_in(READONLY)
         assert [int(each) for each in re.findall(r"private(\d)", reader.get(LIST).text)] == visible
-        page = words(reader.post(LIST, {"payload": "private"}))
+        page = words(search(reader, LIST, "private"))
     assert re.search(rf"Found {len(visible)} match(es)? in {len(visible)} payload", page)
     assert re.search(rf"Skipped {3 - len(visible)} payloads? that (is|are) hidden or not in the database", page)
 
@@ -171,9 +172,9 @@ def test_a_search_says_where_it_stopped_and_continues_there(engine, admin, monke
     monkeypatch.setattr("zzol_relay.dashboard.failure_lists._PAGE_SIZE", 2)
     for number in range(1, 6):
         add(engine, number, b'"x"')
-    first = admin.post(LIST, {"payload": "x"})
-    second = admin.post(LIST, fields(first, 'id="next"'))
-    third = admin.post(LIST, fields(second, 'id="further"'))
+    first = search(admin, LIST, "x")
+    second = follow(admin, first, "Next page")
+    third = follow(admin, second, "Continue searching")
     assert [listed(page) for page in (first, second, third)] == [[5, 4], [3], [2, 1]]
     assert "was not searched" in first.text
     assert "was not searched" not in third.text
@@ -190,9 +191,9 @@ def test_the_outbox_and_the_retries_are_searched_too(producer, engine, admin):
         record_attempts(connection, TABLES, "mail", attempts)
     make_dead(engine)
     for path in ("/retries", "/dead-letters"):
-        page = admin.post(path, {"payload": "1"})
+        page = search(admin, path, "1")
         assert "Found 3 matches in 12 payloads" in words(page)
-        preview = admin.post(f"{path}/preview", fields(page, 'id="letters"') | {"do": "discard-found"})
+        preview = admin.query(f"{path}/preview", fields(page, 'id="letters"') | {"do": "discard-found"})
         assert ("This keeps 1 event" in preview.text) == (path == "/retries")
         confirm(admin, path, preview)
     assert (producer.retries.count(), producer.dead_letters.count()) == (10, 9)
@@ -212,14 +213,13 @@ def test_find_knows_the_entry_id_of_a_dead_letter(engine, admin):
 @pytest.mark.extended
 @pytest.mark.parametrize("counts_all", [False, True])
 def test_an_action_takes_only_what_the_preview_has_counted(engine, admin, monkeypatch, counts_all):
-    monkeypatch.setattr("zzol_relay.dashboard.failure_lists._MAX_SLOWLY_COUNTED_ROWS", 2)
+    monkeypatch.setattr("zzol_relay.dashboard.confirmations._MAX_SLOWLY_COUNTED_ROWS", 2)
     for number, key in enumerate("ABC", 1):
         add_consumer_dead_letter(engine, number, channel=f"room:{key}", last_error=f"no wallet in game {key}")
-    preview = admin.post(f"{LIST}/preview", {**fields(admin.get(LIST), '/preview"'), "do": "replay-matching"})
+    preview = admin.query(f"{LIST}/preview", {**fields(admin.get(LIST), '/preview"'), "do": "replay-matching"})
     assert "Replay at least 2 consumer" in words(preview)
-    assert f'formaction="{LIST}/preview" name="count" value="all"' in preview.text
     if counts_all:
-        preview = admin.post(f"{LIST}/preview", {**fields(preview, '/act"'), "count": "all"})
+        preview = follow(admin, preview, "Count all")
         assert "Replay 3 consumer" in words(preview)
     confirm(admin, LIST, preview)
     assert column(engine, REPLAYED) == ([1, 2, 3] if counts_all else [1, 2])

@@ -19,7 +19,7 @@ def element(tag: str, page: str) -> str:
 
 def test_the_title_the_header_and_confirmations_name_the_database(admin, engine):
     add_consumer_dead_letter(engine, 1)
-    for page in (admin.post(f"{LIST}/preview", {"do": "discard-matching"}).text, admin.get("/pauses").text):
+    for page in (admin.query(f"{LIST}/preview", {"do": "discard-matching"}).text, admin.get("/pauses").text):
         for tag in ("title", "header", "main"):
             assert engine.url.database in element(tag, page), tag
         assert "prefix" not in page

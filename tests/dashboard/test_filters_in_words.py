@@ -12,7 +12,7 @@ pytestmark = pytest.mark.usefixtures("relay_tables")
 
 
 @pytest.mark.parametrize("path", [LIST, "/dead-letters"])
-def test_the_audit_log_names_the_cause_while_it_is_known(producer, engine, admin, path):
+def test_the_audit_log_keeps_the_name_of_the_cause(producer, engine, admin, path):
     record(producer, engine, count=2)
     make_dead(engine)
     execute(engine, "UPDATE zzol_outbox_event SET last_error = 'KeyError: no'")
@@ -29,7 +29,7 @@ def test_the_audit_log_names_the_cause_while_it_is_known(producer, engine, admin
     for table in ("zzol_outbox_event", "zzol_inbox_dead_letter"):
         execute(engine, f"UPDATE {table} SET last_error = 'OSError: another cause'")
     audit = words(admin.get("/audit"))
-    assert "one selected cause" in audit
+    assert "caused by KeyError" in audit
     assert "OSError" not in audit
 
 

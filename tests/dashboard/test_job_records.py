@@ -1,4 +1,4 @@
-"""The job records in the audit table delay neither the dashboard nor the history of an event."""
+"""Neither a backup nor the size of the audit log delays the dashboard."""
 
 import contextlib
 
@@ -20,7 +20,7 @@ DISCARD_ONE = {"do": "discard-matching", "expected": "1"}
 @contextlib.contextmanager
 def backup_lock(engine):
     with engine.connect() as connection:
-        connection.execute(text("LOCK TABLES zzol_relay_audit READ"))
+        connection.execute(text("LOCK TABLES zzol_relay_job READ"))
         try:
             yield
         finally:
@@ -43,7 +43,7 @@ def test_a_stop_is_answered_during_a_backup_and_recorded_after_it(producer, engi
         assert [admin.post(f"{place}/request-stop", {}).status for _ in range(3)] == [303, 303, 303]
         assert "not confirmed" in admin.get(place).text
     wait_for_state(admin, place, "stopped")
-    wait_until(lambda: column(engine, "SELECT id FROM zzol_relay_audit WHERE action = 'job-stop-request'"))
+    wait_until(lambda: column(engine, "SELECT id FROM zzol_relay_job WHERE stop_requested_by <> ''"))
 
 
 def test_the_search_for_an_event_fetches_no_other_audit_entries(producer, engine):

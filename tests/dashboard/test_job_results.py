@@ -6,20 +6,21 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from sqlalchemy import delete, update
+from sqlalchemy import update
 
+from tests.dashboard.forms import LIST, act, confirm, words
 from tests.support.consumers import add_entry
-from tests.support.databases import TABLES
-from tests.support.outbox import add_consumer_dead_letter, execute, make_dead, record
+from tests.support.databases import ON_ONE_DATABASE, TABLES
+from tests.support.outbox import KEY, add_consumer_dead_letter, column, execute, make_dead, record
+from tests.support.retry_rows import add_retry
 from tests.support.waiting import wait_until
-from zzol_relay import DeadLetterFilter, RejectedError, RetryLater
+from zzol_relay import RejectedError, RetryLater
 from zzol_relay.base.deployment.sql.instances import InstanceStore
-from zzol_relay.operations.job_results import JobTracker
+from zzol_relay.base.redis.keys import ShardKeys
 
-pytestmark = pytest.mark.usefixtures("relay_tables")
+pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
 
-TAG = "0-abcdefabcdef"
-DEAD = TABLES.inbox_dead_letter
+FAILED_AGAIN = "UPDATE zzol_inbox_dead_letter SET status = 'DEAD_LETTER', updated_at = UTC_TIMESTAMP(6)"
 
 
 def totals(page: str) -> dict[str, int]:
@@ -27,107 +28,100 @@ def totals(page: str) -> dict[str, int]:
     return {name: int(number.replace(",", "")) for name, number in found}
 
 
-def counts(relay: Any) -> dict[Any, int]:
-    return dict(JobTracker(relay._process.database, TAG, above=0).refresh().counts)
-
-
-def replay_all(admin: Any, number: int) -> str:
-    place = admin.post("/dead-letters/act", {"do": "replay-matching", "expected": str(number)}).place
-    wait_until(lambda: 'data-state="done"' in admin.get(place).text)
-    return place
-
-
-def test_failures_beyond_the_first_page_are_counted_and_listed(producer, engine, admin, visit, monkeypatch):
+def test_failures_beyond_the_first_page_are_counted_and_listed(
+    producer, engine, make_relay, redis_client, admin, visit, monkeypatch
+):
     monkeypatch.setattr("zzol_relay.dead_letters.sql.failure_list.BATCH", 35)
-    events = record(producer, engine, "A", 120)
+    events = [event for number in range(70) for event in record(producer, engine, f"r{number}")]
+    for event in events[10:]:
+        redis_client.lpush(ShardKeys(KEY).seen(str(event.event_id), 1), "of the wrong type")
     make_dead(engine)
-    place = replay_all(admin, 120)
-    execute(engine, "UPDATE zzol_outbox_event SET status = 'PUBLISHED' WHERE sequence <= 55")
-    make_dead(engine, "sequence > 60")
+    act(admin, "dead-letters", "replay-matching")
+    place = f"/jobs/{producer.dead_letters.audit()[0].detail['job']}"
+    assert totals(admin.get(place).text) == {"succeeded": 0, "failed": 0, "waiting": 70}
+    make_relay(engine, [], max_attempts=1)
+    wait_until(lambda: totals(admin.get(place).text)["waiting"] == 0)
     assert "Done." not in admin.get(place).text
     other_process = visit()
     other_process.log_in()
     for visitor in (admin, other_process):
-        assert totals(visitor.get(place).text) == {"succeeded": 55, "failed": 60, "waiting": 5}
+        assert totals(visitor.get(place).text) == {"succeeded": 10, "failed": 60, "waiting": 0}
         pages = "".join(visitor.get(f"{place}?only=failed&page={number}").text for number in (1, 2))
         listed = re.findall(r'/events/([0-9a-f-]{36})"', pages)
-        assert sorted(listed) == sorted(str(event.event_id) for event in events[60:])
+        assert sorted(listed) == sorted(str(event.event_id) for event in events[10:])
     assert admin.get(f"{place}?only=nonsense").status == 400
 
 
-@pytest.mark.extended
-def test_a_job_is_not_done_until_each_batch_was_counted(producer, engine, admin, monkeypatch):
-    monkeypatch.setattr("zzol_relay.dead_letters.sql.failure_list.BATCH", 1)
-    monkeypatch.setattr("zzol_relay.operations.job_results._BATCHES_PER_REFRESH", 0)
-    record(producer, engine, "A", 3)
-    make_dead(engine)
-    place = replay_all(admin, 3)
-    execute(engine, "UPDATE zzol_outbox_event SET status = 'PUBLISHED'")
-    monkeypatch.setattr("zzol_relay.operations.job_results._BATCHES_PER_REFRESH", 2)
-    page = admin.get(place).text
-    assert "Still counting the results: 1 event not checked" in page
-    assert "Done." not in page
-    assert "data-poll" in page
-    assert "Done." in admin.get(place).text
-
-
-def test_batches_are_found_behind_many_other_audit_entries(producer, engine, monkeypatch):
-    monkeypatch.setattr("zzol_relay.operations.job_results._AUDIT_SCAN_LIMIT", 4)
-    for number in range(1, 13):
+@pytest.mark.parametrize(
+    ("form", "is_pinned"),
+    [({"do": "discard-matching"}, True), ({"do": "discard-matching"}, False), ({"do": "discard-selected"}, True)],
+)
+def test_letters_that_failed_again_after_the_preview_are_skipped(producer, engine, admin, monkeypatch, form, is_pinned):
+    if not is_pinned:
+        monkeypatch.setattr("zzol_relay.dashboard.confirmations._MAX_READ_ROWS", 1)
+    for number in (1, 2, 3, 4):
         add_consumer_dead_letter(engine, number)
-        producer.consumer_dead_letters.replay([number], tag=TAG if number in (1, 4, 12) else "other")
-    tracker = JobTracker(producer._process.database, TAG, above=0)
-    assert not tracker.refresh().is_complete
-    assert tracker.refresh(everything=True).counts == {"waiting": 3}
+    preview = admin.query(f"{LIST}/preview", [*form.items(), *(("id", id) for id in "1234")])
+    producer.consumer_dead_letters.replay([1, 2, 3], actor="bob")
+    execute(engine, f"{FAILED_AGAIN} WHERE id < 3")
+    sent = re.findall(r'"hidden" name="(\w+)" value="([^"]*)"', preview.text.partition('/act"')[2])
+    place = admin.post(f"{LIST}/act", sent).place
+    wait_until(lambda: 'data-state="done"' in admin.get(place).text)
+    page = words(admin.get(place))
+    assert "1 of 4 discarded" in page
+    if is_pinned:
+        assert "Skipped 2 events: failed again since the preview, and left in the list." in page
+        assert "Skipped 1 event: already replayed by bob." in page
+    else:
+        assert "Skipped 3 events: replayed or discarded since the preview, so possibly in the list" in page
+    assert [each.id for each in producer.consumer_dead_letters.list()] == [1, 2]
+    assert sum(entry.detail.get("skipped", 0) for entry in producer.dead_letters.audit()) == 3
 
 
-def test_only_events_that_the_job_has_moved_are_counted(producer, engine):
-    add_consumer_dead_letter(engine, 1, status="DONE")
-    add_consumer_dead_letter(engine, 2, event_id=None)
-    add_consumer_dead_letter(engine, 3)
-    add_consumer_dead_letter(engine, 4)
-    assert producer.consumer_dead_letters.replay([1, 2, 3, 4, 99], tag=TAG) == 3
-    with engine.begin() as connection:
-        connection.execute(update(DEAD).where(DEAD.c.id == 3).values(status="DISCARDED"))
-        connection.execute(delete(DEAD).where(DEAD.c.id == 4))
-    assert counts(producer) == {"waiting": 1, "discarded": 1, "deleted": 1}
+def test_a_confirmation_names_its_letter_and_refuses_it_once_it_has_changed(producer, engine, admin):
+    add_consumer_dead_letter(engine, 1)
+    form = {"do": "discard-selected", "id": "1"}
+    preview = admin.query(f"{LIST}/preview", form)
+    assert f"Typepaid Channelorders:o1 Consumerbilling Event ID{uuid.UUID(int=1)}" in words(preview)
+    producer.consumer_dead_letters.replay([1])
+    execute(engine, FAILED_AGAIN)
+    assert "Nothing was discarded. Skipped 1 event: failed again" in words(confirm(admin, LIST, preview))
+    assert producer.consumer_dead_letters.discard([1]) == 1
+    preview = admin.query(f"{LIST}/preview", form | {"do": "replay-selected"})
+    assert "Nothing to replay This skips 1 event: already discarded" in words(preview)
+    assert 'id="confirm"' not in preview.text
+
+
+def test_a_selected_retry_is_skipped_only_if_its_cause_has_changed(producer, database, admin):
+    for error, expected in (("OSError: new", "Nothing was discarded"), ("KeyError: 'b'", "1 of 1 discarded")):
+        add_retry(database, 1, "KeyError: 'a'")
+        preview = admin.query("/retries/preview", {"do": "discard-selected", "id": producer.retries.list()[0].id})
+        add_retry(database, 1, error)
+        assert expected in words(confirm(admin, "/retries", preview))
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("kind", ["consumer_dead_letters", "retries"])
-def test_the_outcomes_of_a_real_consumer(start_consumer, redis_client, kind):
-    is_fixed = False
-
+def test_a_letter_says_how_its_replay_ended(start_consumer, redis_client, admin):
     def handle(session: Any, event: Any) -> None:
-        if not is_fixed or event.key == "fails":
-            raise RetryLater(after=300) if kind == "retries" else ValueError("no")
-        if event.key == "rejects":
-            raise RejectedError("too late")
+        if not event.replayed:
+            raise ValueError("no")
+        raise RejectedError("account is closed") if event.key == "A" else RetryLater(after=600)
 
     relay = start_consumer(handle, max_attempts=1)
-    for key in ("works", "fails", "rejects"):
+    for number, key in enumerate("AB", 1):
         add_entry(redis_client, key, 1)
-    failed = getattr(relay, kind)
-    wait_until(lambda: failed.count() == 3)
-    is_fixed = True
-    try_again = failed.retry if kind == "retries" else failed.replay
-    assert try_again(DeadLetterFilter(), tag=TAG) == 3
-    wait_until(lambda: counts(relay) == {"succeeded": 1, "failed": 1, "rejected": 1})
-
-
-def test_a_retry_of_the_outbox_waits_until_its_next_attempt(producer, engine):
-    def fail() -> None:
-        execute(engine, "UPDATE zzol_outbox_event SET status = 'IN_PROGRESS'")
-        producer.recover()
-
-    record(producer, engine)
-    fail()
-    producer.retries.retry(DeadLetterFilter(), tag=TAG)
-    assert counts(producer) == {"waiting": 1}
-    fail()
-    assert counts(producer) == {"failed": 1}
-    wait_until(producer.run_once)
-    assert counts(producer) == {"succeeded": 1}
+        wait_until(lambda number=number: relay.consumer_dead_letters.count() == number)
+    ids = [letter.id for letter in relay.consumer_dead_letters.list()]
+    rejected, discarded = (f"{LIST}/{id}" for id in ids)
+    relay.consumer_dead_letters.replay(ids)
+    place = f"/jobs/{relay.dead_letters.audit()[0].detail['job']}"
+    wait_until(relay.retries.count)
+    wait_until(lambda: relay.retries.discard([relay.retries.list()[0].id], actor="bob"))
+    wait_until(lambda: "REJECTED" in admin.get(rejected).text and "DISCARDED" in admin.get(discarded).text)
+    assert "the handler rejected it: account is closed" in words(admin.get(rejected))
+    assert "This event was discarded by bob." in words(admin.get(discarded))
+    page = words(admin.get(place))
+    assert ("rejected account is closed" in page, "discarded by bob" in page, "Done." in page) == (True, True, False)
 
 
 def test_a_history_says_if_it_has_not_searched_enough_of_the_audit(producer, engine):
@@ -153,19 +147,23 @@ def test_a_queued_replay_names_its_stopped_consumers(engine, database, admin):
     execute(engine, "UPDATE zzol_inbox_dead_letter SET status = 'DONE' WHERE consumer = 'ranking'")
     page = admin.get(place).text
     assert "of 3 queued" in page
+    assert "The outcome is unknown for 1 event" in page
     assert re.findall(r"No process is running consumer (\w+)", page) == ["billing"]
     assert ">mail</td>" in page
     assert page.count(">room:ABCD</td>") == 3
 
 
-def test_after_the_cleanup_a_job_shows_no_misleading_totals(producer, engine, admin):
-    for number in (1, 2, 3):
-        add_consumer_dead_letter(engine, number)
-    producer.consumer_dead_letters.replay([1, 2, 3], tag=TAG)
-    execute(engine, "UPDATE zzol_inbox_dead_letter SET status = 'DEAD_LETTER' WHERE id = 3")
-    execute(engine, "DELETE FROM zzol_inbox_dead_letter WHERE id < 3")
-    page = admin.get(f"/jobs/{TAG}").text
-    assert "result is no longer known" in page
-    assert totals(page) == {}
-    assert "Show the failures" in page
-    assert "none ·" not in admin.get(f"/jobs/{TAG}?only=succeeded").text
+def test_the_audit_log_and_the_job_outlive_the_letter(producer, engine, admin):
+    add_consumer_dead_letter(engine, 7, last_error="KeyError: <secret>")
+    producer.consumer_dead_letters.discard([7], actor="bob")
+    execute(engine, "DELETE FROM zzol_inbox_dead_letter")
+    event_id = uuid.UUID(int=7)
+    assert "1 paid for billing (KeyError)channel orders:o7" in words(admin.get("/audit"))
+    for path in (f"/events/{event_id}", f"/find?q={event_id}", f"{LIST}/7?event={event_id}"):
+        assert admin.get(path).place == f"/audit?event={event_id}"
+    actions = words(admin.get(f"/audit?event={event_id}"))
+    assert re.search(r"bob ?discard ?paid in orders:o7 for billing \(KeyError\) ?discarded", actions)
+    (job,) = column(engine, "SELECT id FROM zzol_relay_job")
+    page = admin.get(f"/jobs/{job}")
+    assert re.search("paid ?billing ?orders:o7 ?discarded ?KeyError", words(page))
+    assert "secret" not in page.text

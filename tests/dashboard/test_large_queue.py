@@ -5,7 +5,7 @@ import uuid
 
 import pytest
 
-from tests.dashboard.forms import LIST, REPLAYED, confirm, fields, listed, words
+from tests.dashboard.forms import LIST, REPLAYED, confirm, fields, listed, search, words
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.dead_letter_rows import add_dead_letters
 from tests.support.outbox import add_consumer_dead_letter, column
@@ -41,12 +41,12 @@ def test_a_sample_sees_alternating_causes_and_a_narrow_filter_is_exact(engine, a
 def test_a_preview_counts_a_recent_cause(engine, admin, monkeypatch):
     add_dead_letters(engine, [OLD] * 26_000 + [NEW] * 3_000)
     form = fields(admin.get(f"{LIST}?error=closed"), '/preview"') | {"do": "replay-matching", "error": ""}
-    preview = admin.post(f"{LIST}/preview", form)
+    preview = admin.query(f"{LIST}/preview", form)
     assert "Replay 3,000 consumer dead letters?" in words(preview)
     assert "CauseRuntimeError" in words(preview).replace(" ", "")
-    monkeypatch.setattr("zzol_relay.dashboard.failure_lists._SEARCH_SECONDS", 0)
-    assert "No matches so far" in admin.post(f"{LIST}/preview", form).text
-    assert "Replay 3,000" in admin.post(f"{LIST}/preview", form | {"count": "all"}).text
+    monkeypatch.setattr("zzol_relay.dashboard.confirmations.SEARCH_SECONDS", 0)
+    assert "No matches so far" in admin.query(f"{LIST}/preview", form).text
+    assert "Replay 3,000" in admin.query(f"{LIST}/preview", form | {"count": "all"}).text
     confirm(admin, LIST, preview)
     assert column(engine, REPLAYED) == list(range(26_001, 29_001))
 
@@ -56,7 +56,7 @@ def test_the_first_page_of_a_filter_has_its_only_match(engine, admin, monkeypatc
     page = admin.get(f"{LIST}?channel=orders:o7")
     assert listed(page) == [7]
     assert "Continue searching" not in page.text
-    monkeypatch.setattr("zzol_relay.dashboard.failure_lists._SEARCH_SECONDS", 0)
+    monkeypatch.setattr("zzol_relay.dashboard.failure_lists.SEARCH_SECONDS", 0)
     assert "Continue searching" in words(admin.get(f"{LIST}?channel=orders:o7"))
 
 
@@ -66,7 +66,7 @@ def test_the_badge_is_capped_and_is_true_right_after_an_action(engine, admin):
     for path in ("/audit", "/"):
         assert "Dead letters 9,999+" in words(admin.get(path))
     assert "From consumers 10,020" in words(admin.get(LIST))
-    confirm(admin, LIST, admin.post(f"{LIST}/preview", {"do": "discard-matching", "error": "closed"}))
+    confirm(admin, LIST, admin.query(f"{LIST}/preview", {"do": "discard-matching", "error": "closed"}))
     for path in ("/", "/audit"):
         assert "Dead letters 9,990 Retries" in words(admin.get(path))
 
@@ -81,13 +81,14 @@ def test_the_search_finds_an_open_dead_letter_whose_event_is_gone(engine, admin)
 
 
 @ON_ONE_DATABASE
-@pytest.mark.parametrize("form", [{"do": "replay-matching"}, {"do": "replay-found", "found": "1 2 3 4"}])
-def test_a_preview_reports_dead_letters_at_the_limit_of_replays(engine, admin, monkeypatch, form):
-    monkeypatch.setattr("zzol_relay.dashboard.failure_lists._MAX_GROUPED_ROWS", 2)
+@pytest.mark.parametrize("do", ["replay-matching", "replay-found"])
+def test_a_preview_reports_dead_letters_at_the_limit_of_replays(engine, admin, monkeypatch, do):
+    monkeypatch.setattr("zzol_relay.dashboard.confirmations._MAX_READ_ROWS", 2)
     for number, replays in enumerate((32_767, 32_766, 32_767, 0), 1):
         add_consumer_dead_letter(engine, number, replays=replays)
-    preview = admin.post(f"{LIST}/preview", form)
-    skips = "This skips 2 dead letters that have reached the limit of 32,767 replays"
+    form = fields(search(admin, LIST, "{}"), 'id="letters"') if do == "replay-found" else {}
+    preview = admin.query(f"{LIST}/preview", form | {"do": do})
+    skips = "This skips 2 events: at the limit of replays"
     assert f"Replay 2 consumer dead letters? {skips}" in words(preview)
     confirm(admin, LIST, preview)
     assert column(engine, REPLAYED) == [2, 4]

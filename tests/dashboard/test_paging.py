@@ -27,7 +27,7 @@ def short_pages(monkeypatch):
     for name in (
         "failure_lists._PAGE_SIZE",
         "scheduled._PAGE_SIZE",
-        "events._PAGE_SIZE",
+        "audit._PAGE_SIZE",
         "events._MAX_RESULTS",
         "clients._PAGE_SIZE",
     ):

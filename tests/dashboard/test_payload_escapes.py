@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from tests.dashboard.forms import LIST, listed
+from tests.dashboard.forms import LIST, listed, search
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import add_consumer_dead_letter
 
@@ -15,4 +15,4 @@ def test_an_escaped_slash_matches_a_slash(engine, admin):
     for number, data in enumerate(payloads, 1):
         add_consumer_dead_letter(engine, number, fields=msgspec.msgpack.encode({"data": data}))
     for text, found in (("2027/0042", [3, 2, 1]), (r"2027\/0042", [3, 2, 1]), (r"2027\\/0042", [4])):
-        assert listed(admin.post(LIST, {"payload": text})) == found, text
+        assert listed(search(admin, LIST, text)) == found, text

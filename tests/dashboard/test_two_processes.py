@@ -2,11 +2,14 @@
 
 import re
 import signal
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import pytest
+from sqlalchemy import Engine, event
 from sqlalchemy.exc import OperationalError
 
+from tests.dashboard.forms import LIST, fields, listed
 from tests.support.cli import WORKER
 from tests.support.dashboard import PASSWORD, READONLY, resume_form
 from tests.support.dashboard_jobs import RoundRobin, admin_of, blocked_discard, stop_path, wait_for_state
@@ -15,6 +18,7 @@ from tests.support.outbox import add_consumer_dead_letter, column, execute, make
 from tests.support.streams import statuses
 from tests.support.undone import add_undone
 from zzol_relay.base.database.audit import AuditStore
+from zzol_relay.dashboard.searches import SEARCH_COOKIE
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE, pytest.mark.extended]
 
@@ -49,7 +53,9 @@ def test_either_dashboard_stops_a_job(producer, engine, admin, other, through, r
         assert "Stopped after 1,000 events" in wait_for_state(each, place, "stopped")
     assert statuses(engine) == {"DISCARDED": 1000, "DEAD_LETTER": 1}
     assert all("not confirmed" in page and "Stopped" not in page for page in waiting)
-    assert column(engine, "SELECT COUNT(*) FROM zzol_relay_audit WHERE action = 'job-stop-request'") == [1]
+    assert column(engine, "SELECT stop_requested_by FROM zzol_relay_job") == [
+        f"{'ann' if through == 'admin' else 'bob'} (dashboard)"
+    ]
 
 
 def test_a_job_has_a_page_before_its_first_batch_and_a_late_stop_claims_nothing(producer, engine, admin, other):
@@ -61,22 +67,24 @@ def test_a_job_has_a_page_before_its_first_batch_and_a_late_stop_claims_nothing(
         assert "finished before the request took effect" in wait_for_state(each, place, "done")
 
 
-def test_job_records_are_no_entries_of_the_audit_log(producer, engine, admin, other):
-    with blocked_discard(producer, engine, admin, count=1, after=0) as place:
-        (letter,) = producer.dead_letters.list()
-        other.post(f"{place}/request-stop", {})
-    wait_for_state(other, place, "done")
+def test_the_job_records_of_release_1_11_are_no_entries_of_the_audit_log(producer, engine, database, admin):
+    (recorded,) = record(producer, engine)
+    audit = AuditStore(database)
+    audit.write(actor="job 0-abcdefabcdef", action="job-start", affected=0, detail={"title": "Discard 1 dead letter"})
+    audit.write(actor="ann", action="discard", affected=1, detail={"event_ids": [recorded.event_id], "tag": "0-a"})
+    audit.write(actor="job 0-abcdefabcdef", action="job-end", affected=0, detail={"state": "done"})
     (entry,) = producer.dead_letters.audit()
-    assert producer.dead_letters.audit(1) == [entry]
-    history = producer.events.history(letter.event_id, audited=1)
+    history = producer.events.history(recorded.event_id, audited=1)
     assert (history.audit, history.audit_complete) == ([entry], True)
-    assert "job-" not in other.get("/audit").text
+    page = admin.get("/audit").text
+    assert ("job-" in page, "outcome not recorded" in page) == (False, True)
+    assert "outcome not recorded" in admin.get("/jobs/0-abcdefabcdef").text
 
 
 @pytest.mark.release
 def test_a_job_whose_process_was_killed_is_never_called_done_or_stopped(producer, engine, process, other, monkeypatch):
     with blocked_discard(producer, engine, admin_of(process)) as place:
-        execute(engine, "UPDATE zzol_relay_audit SET at = at - INTERVAL 1 HOUR WHERE action = 'job-start'")
+        execute(engine, "UPDATE zzol_relay_job SET started_at = started_at - INTERVAL 1 HOUR")
         assert 'data-state="running"' in other.get(place).text
         process.kill(signal.SIGKILL)
         process.wait()
@@ -90,31 +98,32 @@ def test_a_job_whose_process_was_killed_is_never_called_done_or_stopped(producer
 
 
 def test_a_stop_of_an_unknown_job_is_refused(admin):
-    assert admin.post("/jobs/0-abcdefabcdef/request-stop", {}).status == 409
+    assert admin.post(f"/jobs/{24 * '0'}/request-stop", {}).status == 404
     assert admin.post("/jobs/nonsense/request-stop", {}).status == 404
 
 
 @pytest.fixture
-def refuse(monkeypatch):
-    """``refuse(*actions)`` lets writes of these job records fail as in an outage."""
-    write = AuditStore.write
+def refuse():
+    """``refuse(*statements)`` lets the statements that start like this fail as in an outage."""
+    refused = []
 
-    def refuse(*actions):
-        def failing(self, **entry):
-            if entry["action"] in actions:
-                raise OperationalError("INSERT", None, Exception(2013, "Lost connection"))
-            write(self, **entry)
+    def check(connection, cursor, statement, *rest):
+        if statement.replace(f"{connection.engine.url.database}.", "").startswith(tuple(refused)):
+            raise OperationalError("INSERT", None, Exception(2013, "Lost connection"))
 
-        monkeypatch.setattr(AuditStore, "write", failing)
+    def refuse(*statements):
+        refused[:] = statements
 
-    return refuse
+    event.listen(Engine, "before_cursor_execute", check)
+    yield refuse
+    event.remove(Engine, "before_cursor_execute", check)
 
 
 def test_records_that_cannot_be_stored_give_no_false_success_and_block_no_job(producer, engine, admin, other, refuse):
     form = {"do": "discard-matching", "expected": "1"}
-    refuse("job-start")
+    refuse("INSERT INTO zzol_relay_job ")
     assert admin.post("/dead-letters/act", form).status == 503
-    refuse("job-stop-request", "job-end")
+    refuse("UPDATE zzol_relay_job SET stop_requested_by", "UPDATE zzol_relay_job SET state")
     with blocked_discard(producer, engine, admin) as place:
         assert other.post(f"{place}/request-stop", {}).status == 503
         assert admin.post(f"{place}/request-stop", {}).status == 303
@@ -124,7 +133,7 @@ def test_records_that_cannot_be_stored_give_no_false_success_and_block_no_job(pr
 
 
 def test_the_other_dashboard_shows_that_a_job_failed(admin, other, monkeypatch):
-    monkeypatch.setattr("zzol_relay.dead_letters.api.FailedEvents._move", mock.Mock(side_effect=KeyError))
+    monkeypatch.setattr("zzol_relay.dead_letters.sql.failure_list.FailureList.move", mock.Mock(side_effect=KeyError))
     begun = admin.post("/dead-letters/act", {"do": "replay-matching", "expected": "1"})
     assert "Failed (KeyError) after 0" in wait_for_state(other, begun.place, "failed")
 
@@ -139,7 +148,7 @@ def test_the_main_actions_work_with_each_request_going_to_the_other_process(prod
         return answer.place
 
     def run_job(path, action):
-        preview = visitor.post(f"/{path}/preview", {"do": f"{action}-matching"})
+        preview = visitor.query(f"/{path}/preview", {"do": f"{action}-matching"})
         fields = re.findall(r'<input type="hidden" name="([^"]+)" value="([^"]*)">', preview.text.partition("/act")[2])
         wait_for_state(visitor, submit(f"/{path}/act", fields), "done")
 
@@ -171,10 +180,33 @@ def test_the_main_actions_work_with_each_request_going_to_the_other_process(prod
 def test_a_confirmation_that_is_sent_again_spares_newer_dead_letters(producer, engine, admin, other):
     record(producer, engine, count=2)
     make_dead(engine)
-    preview = admin.post("/dead-letters/preview", {"do": "discard-matching"}).text
+    preview = admin.query("/dead-letters/preview", {"do": "discard-matching"}).text
     form = dict(re.findall(r'type="hidden" name="(do|expected|at)" value="([^"]+)"', preview))
     wait_for_state(admin, admin.post("/dead-letters/act", form).place, "done")
     record(producer, engine, count=2)
     execute(engine, "UPDATE zzol_outbox_event SET status = 'DEAD_LETTER' WHERE status = 'PENDING'")
     wait_for_state(other, other.post("/dead-letters/act", form).place, "done")
     assert statuses(engine) == {"DISCARDED": 2, "DEAD_LETTER": 2}
+
+
+def test_a_confirmation_that_reaches_both_processes_at_once_starts_one_job(producer, engine, admin, other):
+    record(producer, engine, count=3)
+    make_dead(engine)
+    form = fields(admin.query("/dead-letters/preview", {"do": "replay-matching"}), '/act"')
+    with ThreadPoolExecutor() as pool:
+        places = set(pool.map(lambda each: each.post("/dead-letters/act", form).place, (admin, other) * 2))
+    assert places == {f"/jobs/{form['job']}"}
+    for each in (admin, other):
+        assert "Skipped" not in wait_for_state(each, f"/jobs/{form['job']}", "done")
+    assert [entry.affected for entry in producer.dead_letters.audit()] == [3]
+
+
+def test_a_payload_search_continues_in_the_other_process(engine, admin, other):
+    add_consumer_dead_letter(engine, 1)
+    place = admin.post(LIST, {"payload": "{}"}).place
+    assert ("has expired" in other.get(place).text, listed(other.get(place))) == (True, [])
+    assert other.get(f"{LIST}/preview?do=discard-found&{place.partition('?')[2]}").status == 410
+    other.cookies[SEARCH_COOKIE] = admin.cookies[SEARCH_COOKIE]
+    assert listed(other.get(place)) == [1]
+    admin.post("/logout", {})
+    assert admin.cookies == {}

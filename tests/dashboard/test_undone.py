@@ -23,11 +23,11 @@ def test_undone_events_are_paged_filtered_and_discarded(producer, engine, admin)
     assert admin.get("/undone/61").status == 404
     assert admin.get("/undone?error=no").status == 400
     for do in ("replay-matching", "retry-matching", "None-matching"):
-        assert admin.post("/undone/preview", {"do": do}).status == 400
+        assert admin.query("/undone/preview", {"do": do}).status == 400
 
     preview, job = act(admin, "undone", "discard-matching", ("channel", "room:A"))
     assert "Discard 60 undone events?" in preview.text
-    assert ">DISCARDED<" in job.text
+    assert ">discarded<" in job.text
     assert [event.id for event in producer.undone_events.list()] == [62]
     assert "discard undone" in admin.get("/audit").text
 

@@ -98,7 +98,7 @@ def test_a_discard_begins_with_the_newest_and_skips_a_running_handler(engine, st
     wait_until(lambda: statuses(engine) == ["DONE"] + 502 * ["DISCARDED"])
     assert effects.of("A") == [1]
     assert [each.affected for each in relay.dead_letters.audit()] == [2, 500]
-    assert "and 2 more selected, 1 of them skipped" in run("dead-letters audit").out
+    assert "2 order.paid for billing; 1 skipped" in run("dead-letters audit").out
 
 
 @pytest.mark.parametrize("policy", ["skip", "block"])

@@ -1,7 +1,6 @@
 """Operators see events that are failing before they are dead letters, and can retry or discard them."""
 
 import re
-import threading
 from datetime import timedelta
 from typing import Any
 
@@ -78,27 +77,6 @@ def test_a_consumer_skips_a_discarded_event(on_gap, engine, start_consumer, effe
     assert relay.retries.list() == []
     wait_until(lambda: group_is_done(redis_client))
     assert (effects.of("A"), inbox(engine)) == ([2], {"discarded": 1, "applied": 1})
-
-
-@pytest.mark.extended
-def test_a_discard_holds_against_a_handler_that_is_running(engine, start_consumer, effects, redis_client):
-    running, discarded = threading.Event(), threading.Event()
-
-    def handle(session: Session, event: InboundEvent) -> None:
-        if (event.data, event.deliveries) == (1, 1):
-            raise LookupError
-        write(session, event)
-        running.set()
-        discarded.wait(20)
-
-    relay = start_consumer(handle, declare={"on_gap": "wait"}, consumer_gap_wait=600.0, **NOT_BY_ITSELF)
-    record(relay, engine, [order("A", 1), order("A", 2)])
-    relay.retries.retry([the_retry(relay).id])
-    assert running.wait(20)
-    assert relay.retries.discard(ALL) == 1
-    discarded.set()
-    wait_until(lambda: group_is_done(redis_client))
-    assert effects.of("A") == [2]
 
 
 @ON_ONE_DATABASE
@@ -195,8 +173,8 @@ def test_the_dashboard_says_how_many_a_filter_spares(engine, start_consumer, adm
     relay = start_consumer(declare={"types": ["order.other"], "unknown": "leave"})
     record(relay, engine, [order("A", 1)])
     the_retry(relay)
-    question = admin.post("/retries/preview", {"do": "discard-matching"}).text
-    assert "Discard 0 " in question
+    question = admin.query("/retries/preview", {"do": "discard-matching"}).text
+    assert "Nothing to discard" in question
     assert "This keeps 1 event that is only waiting for a newer version" in question
 
 
@@ -209,10 +187,10 @@ def test_the_dashboard_discards_nothing_that_failed_after_its_question(engine, p
         producer.recover()
 
     fail("A")
-    question = admin.post("/retries/preview", {"do": "discard-matching"}).text
+    question = admin.query("/retries/preview", {"do": "discard-matching"}).text
     assert producer.run_once() == 1
     fail("B")
     job = admin.post("/retries/act", re.findall(r'type="hidden" name="(\w+)" value="(.*?)"', question)).place
-    wait_until(lambda: "Done." in admin.get(job).text)
+    wait_until(lambda: "Nothing was discarded." in admin.get(job).text)
     assert the_retry(producer).channel == "room:B"
     assert admin.get("/retries?consumer=%C3%BC").status == 400

@@ -95,6 +95,10 @@ class Visitor:
         """Get a page."""
         return self.ask("GET", path, None, **headers)
 
+    def query(self, path: str, form: dict[str, str] | Sequence[tuple[str, str]]) -> Answer:
+        """Send a form with GET."""
+        return self.get(f"{path}?{urllib.parse.urlencode(form)}")
+
     def post(self, path: str, form: dict[str, str] | Sequence[tuple[str, str]], **headers: str) -> Answer:
         """Send a form."""
         return self.ask("POST", path, form, **headers)

@@ -40,6 +40,7 @@ def operator(sqlite_engine: Engine, cli_env: dict[str, str], make_relay: Callabl
     dead: dict[str, Any] = {"status": "DEAD_LETTER", "last_error": "ERR\tno\n\x1b[31mred"}
     with relay.begin(sqlite_engine) as connection:
         relay.record_all(connection, [Event(f"room:r{n}", "room.created", {"host": "4nn"}) for n in range(4)])
+    with sqlite_engine.begin() as connection:
         connection.execute(update(OUTBOX).where(OUTBOX.c.id <= 3).values(retry_count=10, **dead))
     dead["fields"] = msgspec.msgpack.encode({"data": b"4nn", "id": b"\xff"})
     add_consumer_dead_letter(sqlite_engine, 1, **dead)

@@ -26,6 +26,7 @@ from zzol_relay.base.part import Part
 from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.base.retry_policy import throttle_delay
 from zzol_relay.base.telemetry import CleanedUp, Observer
+from zzol_relay.cleanup.sql.jobs import JobCleanup
 from zzol_relay.cleanup.sql.pace import save_pace
 from zzol_relay.cleanup.sql.store import CleanupStore
 
@@ -121,7 +122,7 @@ class Cleanup(Part):
         self._is_database_down = False
         is_released = False
         try:
-            total, complete = self._clean_tables(CleanupStore(self._database, requested or self._deployed_settings()))
+            total, complete = self._clean_tables(requested or self._deployed_settings())
             if complete:
                 self._save_pace(finished_in=time.monotonic() - began)
                 self._leases.release("cleanup", self._holder)
@@ -139,8 +140,9 @@ class Cleanup(Part):
             with contextlib.suppress(Exception):
                 self._leases.hand_over("cleanup", self._holder, _UNFINISHED)
 
-    def _clean_tables(self, store: CleanupStore) -> tuple[int, bool]:
+    def _clean_tables(self, settings: Settings) -> tuple[int, bool]:
         """Clean each table in turn. Return the number of rows deleted, and whether the cleanup finished."""
+        store = CleanupStore(self._database, settings)
         total = 0
         complete = False
         errors: list[Exception] = []
@@ -153,6 +155,7 @@ class Cleanup(Part):
             ("inbox_dead_letter", store.delete_dead_letters()),
             ("relay_failure", store.delete_failures()),
             ("relay_block", store.delete_blocks()),
+            ("relay_job", JobCleanup(self._database, settings).batches()),
             ("relay_audit", store.delete_audit_entries()),
         ):
             try:

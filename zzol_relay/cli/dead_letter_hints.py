@@ -1,8 +1,4 @@
-"""Hints on stderr for an operator who is looking for dead letters in the wrong place.
-
-Outbox and consumer dead letters are managed separately. Without these hints, an empty list or "replayed 0" would
-suggest that there are no dead letters at all.
-"""
+"""Hints on stderr for an operator who may be selecting the wrong dead letters."""
 
 from __future__ import annotations
 
@@ -21,23 +17,7 @@ from zzol_relay.dead_letters.sql.consumer_list import ConsumerDeadLetterStore
 from zzol_relay.dead_letters.sql.failure_list import MAX_REPLAYS
 from zzol_relay.dead_letters.sql.outbox_list import OutboxDeadLetterStore
 
-_MAX_COUNTED_ROWS = 10_000
-"""Maximum number of dead letters to count for a hint."""
 _MAX_LISTED = 20
-
-
-def suggest_other_kind(relay: Relay, of_consumers: bool, verb: str) -> None:
-    """Mention dead letters of the other kind. Lists and ``--all`` cover either the outbox or the consumers."""
-    store = relay.dead_letters.store if of_consumers else relay.consumer_dead_letters.store
-    others = store.count(DeadLetterFilter(), scan_limit=_MAX_COUNTED_ROWS)
-    if not others.number:
-        return
-    number = f"{others.number:,}" if others.exact else f"over {others.number:,}"
-    if of_consumers:
-        note = f"dead letters in the outbox: {number}. Leave out --consumers and --consumer to {verb} them."
-    else:
-        note = f"consumer dead letters: {number}. Add --consumers to {verb} them."
-    print_note(f"there are also {note}")
 
 
 def suggest_other_consumers(relay: Relay, consumer: str | None) -> None:
@@ -52,18 +32,6 @@ def suggest_other_consumers(relay: Relay, consumer: str | None) -> None:
         print_note(f"the consumer {consumer!r} has no dead letters. Consumers with dead letters: {', '.join(others)}.")
 
 
-def suggest_row_numbers(relay: Relay, event_ids: Sequence[uuid.UUID], command: str) -> None:
-    """Suggest the row numbers of these events' consumer dead letters.
-
-    An event ID argument always selects an outbox dead letter. That is easy to miss, because the consumer list also
-    shows event IDs.
-    """
-    # Don't let a failure to produce the hint hide the command's result.
-    with suppress(SQLAlchemyError):
-        for letter in _store_of_consumers(relay).of_events(event_ids, limit=_MAX_LISTED):
-            suggest_row_number(letter, command)
-
-
 def suggest_row_number(letter: ConsumerDeadLetter, command: str) -> None:
     print_note(
         f"{letter.event_id} is a dead letter of the consumer {letter.consumer}."
@@ -71,10 +39,10 @@ def suggest_row_number(letter: ConsumerDeadLetter, command: str) -> None:
     )
 
 
-def suggest_event_ids(relay: Relay, numbers: Sequence[int]) -> None:
+def warn_of_outbox_numbers(relay: Relay, numbers: Sequence[int]) -> None:
     """Warn if these row numbers also exist among the outbox's dead letters.
 
-    A numeric argument always selects a consumer dead letter, even though the outbox list also shows row numbers.
+    A numeric argument always selects a consumer dead letter, even though 'list --outbox' also shows row numbers.
     """
     outbox = OutboxDeadLetterStore(process_of(relay).database, relay.settings)
     # Only the hint needs the outbox, so failing to read it must not fail the command.
@@ -92,7 +60,7 @@ def report_exhausted(ids: Sequence[uuid.UUID | int]) -> None:
         named = ", ".join(map(str, ids[:_MAX_LISTED]))
         more = " and more" if len(ids) > _MAX_LISTED else ""
         print_note(
-            f"these ids were skipped: {named}{more}. After {MAX_REPLAYS:,} replays, you can only discard a dead letter."
+            f"these ids are skipped: {named}{more}. After {MAX_REPLAYS:,} replays, you can only discard a dead letter."
         )
 
 

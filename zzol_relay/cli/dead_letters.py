@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-import functools
 import sys
 import uuid
 from datetime import datetime
@@ -16,17 +15,16 @@ import typer
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.database.audit import AuditEntry
-from zzol_relay.base.errors import DeadLetterError
+from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.dead_letter_hints import (
     report_exhausted,
     report_overtaken,
-    suggest_event_ids,
     suggest_other_consumers,
-    suggest_other_kind,
-    suggest_row_numbers,
+    warn_of_outbox_numbers,
 )
+from zzol_relay.cli.dead_letter_kinds import Consumers, Kinds, Outbox
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.filters import (
     After,
@@ -43,6 +41,7 @@ from zzol_relay.cli.filters import (
     WithError,
     refuse_empty_consumer,
 )
+from zzol_relay.cli.jobs import Wait, act, name_letters, report
 from zzol_relay.cli.output import (
     MAX_GROUPS,
     print_groups,
@@ -50,25 +49,24 @@ from zzol_relay.cli.output import (
     print_note,
     print_pairs,
     print_table,
-    progress,
     record_fields,
 )
 from zzol_relay.cli.pending_replays import Pending, WithoutPending, discard_pending, suggest_pending
-from zzol_relay.cli.replay_wait import ReplayWaiter, Wait
 from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
 from zzol_relay.dead_letters.filters import DeadLetterFilter
+from zzol_relay.dead_letters.job import Action, Job, describe_letters
 from zzol_relay.dead_letters.sql.failure_list import freeze
 from zzol_relay.dead_letters.sql.resolved_list import LettersByStatus
 from zzol_relay.operations.filter_words import describe_filter
 from zzol_relay.operations.formatting import format_time, parse_time
 from zzol_relay.outbox.records import OutboxRecord
 
-_ID = "The event ID of an outbox dead letter, or the row number (from 'list') of a consumer dead letter."
+_ID = "An event ID, or the number (from 'list') of a consumer dead letter."
 
 app = typer.Typer(
     help="List, replay and discard dead letters.\n\n"
     "Dead letters are events that could not be published, or that a consumer could not handle."
-    " Identify outbox dead letters by event ID, and consumer dead letters by the row number from 'list'.",
+    " Identify one by its event ID. If several consumers have failed on an event, use the number from 'list'.",
     no_args_is_help=True,
     rich_markup_mode=None,
 )
@@ -79,9 +77,6 @@ def _parse_id(text: str) -> uuid.UUID | int:
         return int(text) if text.isdecimal() and len(text) < 20 else uuid.UUID(text)
     except ValueError:
         raise typer.BadParameter(f"{text!r} is neither an event id nor a number") from None
-
-
-Consumers = Annotated[bool, typer.Option("--consumers", help="Select consumer, not outbox, dead letters.")]
 
 
 class _Resolution(enum.StrEnum):
@@ -133,6 +128,7 @@ Until = Annotated[
 @app.command("list")
 def list_(
     context: typer.Context,
+    outbox: Outbox = False,
     consumers: Consumers = False,
     consumer: OfConsumer = None,
     channel: OfChannel = None,
@@ -152,7 +148,7 @@ def list_(
 ) -> None:
     """List dead letters. Payloads are printed only with --payload.
 
-    Outbox dead letters are listed oldest first. Consumer dead letters are sorted by consumer, and then oldest first.
+    The outbox's dead letters come first, and then each consumer's. Within each of these, the oldest is first.
     """
     row_filter = DeadLetterFilter(
         channel=channel,
@@ -163,63 +159,67 @@ def list_(
         consumer=consumer,
         group=group,
     )
-    consumers = consumers or consumer is not None
     looks_back = bool(status or since or until)
-    if looks_back and not consumers:
-        raise typer.BadParameter("--status, --since and --until need --consumers or --consumer")
+    kinds = Kinds.of(outbox=outbox, consumers=consumers or looks_back, consumer=consumer)
+    if after and kinds.are_both:
+        raise typer.BadParameter("--after needs --outbox, --consumer or --consumers")
     if since and until and since >= until:
         raise typer.BadParameter("--since must be earlier than --until")
     with open_relay(options_of(context)) as relay:
-        letters = _dead_letters(relay, consumers)
+        lists = kinds.lists(relay)
         if looks_back:
             database = process_of(relay).database
-            letters = LettersByStatus(database, relay.settings, _STATUSES[status], since=since, until=until)
-        # The hints are about open dead letters.
+            lists = [LettersByStatus(database, relay.settings, _STATUSES[status], since=since, until=until)]
+        # The hint is about open dead letters.
         if not json and status is None:
-            suggest_other_kind(relay, consumers, "see")
             suggest_other_consumers(relay, consumer)
         if count:
-            print(letters.count(row_filter))
+            print(sum(letters.count(row_filter) for letters in lists))
             return
-        found = letters.list(row_filter, limit=limit + 1, after=after)
+        found = [letter for letters in lists for letter in letters.list(row_filter, limit=limit + 1, after=after)]
     if len(found) > limit:
+        _suggest_next_page(found, limit, kinds)
         del found[limit:]
-        print_note(f"more dead letters match. Add --after {found[-1].id} for the next page, or --count.")
     if json:
         print_json([_fields(letter, payload) for letter in found])
         return
     columns = ["No", "Event id", "Type", "Channel", "Sequence", "Attempts", "Since", "Error"]
-    rows = [_row(letter) for letter in found]
+    rows = [_row(letter, kinds) for letter in found]
     if looks_back:
         columns += ["Status", "First failed"]
         rows = [(*row, each.status, format_time(each.created_at)) for row, each in zip(rows, found, strict=True)]
     if payload:
         columns.append("Payload")
         rows = [(*row, _payload_text(each)) for row, each in zip(rows, found, strict=True)]
-    print_table(("Consumer", *columns) if consumers else columns, rows)
+    print_table(("Consumer", *columns) if kinds.consumers else columns, rows)
 
 
 @app.command()
 def errors(
-    context: typer.Context, consumers: Consumers = False, consumer: OfConsumer = None, json: Json = False
+    context: typer.Context,
+    outbox: Outbox = False,
+    consumers: Consumers = False,
+    consumer: OfConsumer = None,
+    json: Json = False,
 ) -> None:
     """Group dead letters by error. Pass a group's number to other commands with --group."""
+    kinds = Kinds.of(outbox=outbox, consumers=consumers, consumer=consumer)
     with open_relay(options_of(context)) as relay:
-        consumers = consumers or consumer is not None
         if not json:
-            suggest_other_kind(relay, consumers, "see")
             suggest_other_consumers(relay, consumer)
-        letters = _dead_letters(relay, consumers)
+        lists = kinds.lists(relay)
         row_filter = DeadLetterFilter(consumer=consumer)
-        print_groups(
-            letters.groups(row_filter, limit=MAX_GROUPS + 1), json, count_all=lambda: letters.count(row_filter)
-        )
+        groups = [group for letters in lists for group in letters.groups(row_filter, limit=MAX_GROUPS + 1)]
+        groups.sort(key=lambda group: -group.count)
+        print_groups(groups, json, count_all=lambda: sum(letters.count(row_filter) for letters in lists))
 
 
 @app.command()
 def show(
     context: typer.Context,
     id: Annotated[Any, typer.Argument(metavar="ID", parser=_parse_id, show_default=False, help=_ID)],
+    outbox: Outbox = False,
+    consumer: OfConsumer = None,
     payload: Payload = False,
     json: Json = False,
 ) -> None:
@@ -228,17 +228,11 @@ def show(
     Because the payload may contain personal data, it is printed only with --payload, and payload values in the error
     message are replaced with <data>. To see where a consumer's handler failed, run "zzol-relay find EVENT_ID".
     """
+    kinds = Kinds.of(outbox=outbox, consumers=False, consumer=consumer, ids=[id])
     with open_relay(options_of(context)) as relay:
-        of_consumer = isinstance(id, int)
-        try:
-            letter = _dead_letters(relay, of_consumer).show(id)
-        except DeadLetterError as error:
-            if of_consumer:
-                raise
-            suggest_row_numbers(relay, [id], "show")
-            raise DeadLetterError(f"in the outbox, {error}") from None
-        fields = _fields(letter, payload)
-        if not of_consumer:
+        [(letters, [id])] = kinds.resolve(relay, [id])
+        fields = _fields(letters.show(id), payload)
+        if letters is relay.dead_letters:
             fields["waiting_behind"] = relay.events.waiting_behind(id)
     if json:
         print_json(fields)
@@ -258,6 +252,7 @@ def move(
         list[Any] | None, typer.Argument(metavar="ID", parser=_parse_id, show_default=False, help=_ID)
     ] = None,
     every: All = False,
+    outbox: Outbox = False,
     consumers: Consumers = False,
     consumer: OfConsumer = None,
     channel: OfChannel = None,
@@ -285,73 +280,87 @@ def move(
     ids = list(dict.fromkeys(ids or ()))
     if every == bool(ids):
         raise typer.BadParameter("give either ids or --all")
-    if ids and (consumers or row_filter.given()):
-        raise typer.BadParameter(
-            "filters need --all. With ids, leave out the filters and --consumers;"
-            " a row number from 'list' already identifies a consumer dead letter"
-        )
-    if wait is not None and context.info_name == "discard":
+    if ids and row_filter.given().keys() - {"consumer"}:
+        raise typer.BadParameter("filters need --all. With ids, leave out the filters")
+    action: Action = "replay" if context.info_name == "replay" else "discard"
+    if wait is not None and action == "discard":
         raise typer.BadParameter("a discard has no result to wait for; leave out --wait")
-    if len({isinstance(id, int) for id in ids}) > 1:
-        raise typer.BadParameter("give either event ids or numbers, not both")
-    consumers = consumers or consumer is not None or any(isinstance(id, int) for id in ids)
-    if out_of_order and (context.info_name == "discard" or not consumers):
+    if out_of_order and (action == "discard" or outbox):
         raise typer.BadParameter("--out-of-order applies only to a replay of consumer dead letters")
-    if pending:
-        if not consumers:
-            raise typer.BadParameter(
-                "--pending needs --consumers, --consumer or row numbers. It doesn't apply to replayed outbox events,"
-                " which may already be in Redis; if one keeps failing, use 'zzol-relay retries discard'"
-            )
-        with open_relay(options_of(context)) as relay:
-            discard_pending(relay, ids, row_filter, yes=yes)
-        return
-    replay = context.info_name == "replay"
-    command = "replay" if replay else "discard"
-    done = "replayed" if replay else "discarded"
-    question = "Replay {}{}?" if replay else "Permanently discard {}{}?"
+    if pending and (outbox or (every and not consumers and consumer is None)):
+        raise typer.BadParameter(
+            "--pending needs --consumers, --consumer or ids. It doesn't apply to replayed outbox events,"
+            " which may already be in Redis; if one keeps failing, use 'zzol-relay retries discard'"
+        )
+    consumers = consumers or pending or (out_of_order and not every)
+    kinds = Kinds.of(outbox=outbox, consumers=consumers, consumer=consumer, ids=ids)
     with open_relay(options_of(context)) as relay:
-        letters = _dead_letters(relay, consumers)
-        act = functools.partial(letters.replay, out_of_order=out_of_order) if replay else letters.discard
-        if replay and consumers:
-            report_overtaken(relay, ids or row_filter, out_of_order=out_of_order)
-        waiter = None if wait is None else ReplayWaiter(relay, wait)
-        tag = waiter.tag if waiter else None
+        chosen = kinds.resolve(relay, ids, Status.PENDING if pending else Status.DEAD_LETTER)
+        numbers = [id for _, some in chosen for id in some if isinstance(id, int)]
+        if pending:
+            discard_pending(relay, numbers, row_filter, yes=yes)
+            return
+        if every and kinds.are_both:
+            _refuse_both_kinds(relay, action, row_filter)
+        if action == "replay" and (numbers or (every and kinds.consumers)):
+            report_overtaken(relay, numbers or row_filter, out_of_order=out_of_order)
         if every:
-            suggest_other_kind(relay, consumers, command)
             suggest_other_consumers(relay, consumer)
-            filters = describe_filter(row_filter.given())
-            if not yes:
-                # Exclude events that fail or become old enough while the prompt is open: nobody has confirmed those.
-                row_filter = freeze(row_filter, letters.store.now())
-            total = letters.count(row_filter)
-            if total:
-                confirm(question.format(quantity(total, "dead letter"), f" ({filters})" if filters else ""), yes)
-            with progress(done, total) as report_progress:
-                moved = act(row_filter, limit=None if yes else total, progress=report_progress, tag=tag)
-            if replay and moved < total:
-                report_exhausted(letters.store.exhausted(row_filter))
+            jobs = [_move_matching(kinds.lists(relay)[0], action, row_filter, yes=yes, out_of_order=out_of_order)]
         else:
-            if consumers:
-                suggest_event_ids(relay, ids)
-            if not replay:
-                confirm(question.format(quantity(len(ids), "dead letter"), ""), yes)
-            exhausted = letters.store.exhausted(ids) if replay else []
-            moved = act(ids, tag=tag)
-            report_exhausted(exhausted)
-            missing = len(ids) - moved - len(exhausted)
-            if missing:
-                kind = "dead letters" if consumers else "dead letters of the outbox"
-                print(f"zzol-relay: {missing} of {len(ids)} are not {kind}", file=sys.stderr)
-                if not consumers:
-                    suggest_row_numbers(relay, ids, command)
-        print(f"{done} {moved}", flush=True)
-        if consumers and not replay and not moved:
-            suggest_pending(relay, ids, row_filter)
-        if waiter and moved:
-            waiter.report(moved)
+            warn_of_outbox_numbers(relay, [id for id in ids if isinstance(id, int)])
+            jobs = _move_selected(chosen, action, yes=yes, out_of_order=out_of_order)
+        moved = report(relay, jobs, wait)
+        if action == "discard" and not moved and (numbers or (every and kinds.consumers)):
+            suggest_pending(relay, numbers, row_filter)
     if not moved:
         raise typer.Exit(Exit.FAILED)
+
+
+def _refuse_both_kinds(relay: Relay, action: Action, row_filter: DeadLetterFilter) -> None:
+    print(f"outbox {relay.dead_letters.count(row_filter)}")
+    print(f"consumers {relay.consumer_dead_letters.count(row_filter)}", flush=True)
+    raise typer.BadParameter(f"say which dead letters to {action}: add --outbox, --consumer NAME or --consumers")
+
+
+def _move_matching(letters: Any, action: Action, row_filter: DeadLetterFilter, *, yes: bool, out_of_order: bool) -> Job:
+    filters = describe_filter(row_filter.given())
+    if not yes:
+        # Exclude events that fail or become old enough while the prompt is open: nobody has confirmed those.
+        row_filter = freeze(row_filter, letters.store.now())
+    total = letters.count(row_filter)
+    exhausted = letters.store.exhausted(row_filter) if action == "replay" and total else []
+    report_exhausted(exhausted)
+    if total:
+        confirm(_question(action, total, f" ({filters})" if filters else ""), yes)
+    expected = None if yes else total - len(exhausted)
+    return act(letters, action, row_filter, expected=expected, estimate=total, out_of_order=out_of_order)
+
+
+def _move_selected(chosen: list[tuple[Any, list[Any]]], action: Action, *, yes: bool, out_of_order: bool) -> list[Job]:
+    seen_at = None
+    if action == "discard" and not yes:
+        seen_at = chosen[0][0].store.now()
+        found = [letter for letters, ids in chosen for letter in letters.store.find(ids).values()]
+        confirm(name_letters(found) + _question(action, sum(len(ids) for _, ids in chosen)), yes)
+    return [
+        act(letters, action, ids, expected=len(ids), seen_at=seen_at, out_of_order=out_of_order)
+        for letters, ids in chosen
+    ]
+
+
+def _question(action: Action, number: int, scope: str = "") -> str:
+    return f"{'Replay' if action == 'replay' else 'Permanently discard'} {quantity(number, 'dead letter')}{scope}?"
+
+
+def _suggest_next_page(found: list[Any], limit: int, kinds: Kinds) -> None:
+    last = found[limit - 1]
+    options = f"--after {last.id}"
+    if kinds.are_both:
+        options = f"--outbox {options}" if isinstance(last, OutboxRecord) else f"--consumers {options}"
+    hides_consumers = isinstance(last, OutboxRecord) and not isinstance(found[-1], OutboxRecord)
+    others = " Add --consumers to see the consumers' dead letters." if hides_consumers else ""
+    print_note(f"more dead letters match. Add {options} for the next page, or --count.{others}")
 
 
 @app.command()
@@ -372,10 +381,6 @@ def audit(
         print_table(("At", "Who", "Action", "Rows", "What"), [_audit_row(entry) for entry in found])
 
 
-def _dead_letters(relay: Relay, of_consumers: bool) -> Any:
-    return relay.consumer_dead_letters if of_consumers else relay.dead_letters
-
-
 def _fields(letter: OutboxRecord | ConsumerDeadLetter, payload: bool = False) -> dict[str, Any]:
     if isinstance(letter, OutboxRecord):
         return record_fields(letter, payload=payload)
@@ -386,9 +391,10 @@ def _fields(letter: OutboxRecord | ConsumerDeadLetter, payload: bool = False) ->
     return fields
 
 
-def _row(letter: OutboxRecord | ConsumerDeadLetter) -> tuple[object, ...]:
+def _row(letter: OutboxRecord | ConsumerDeadLetter, kinds: Kinds) -> tuple[object, ...]:
     row = (
-        letter.id,
+        # As an argument, the number of an outbox row would select a consumer's dead letter.
+        None if kinds.are_both and isinstance(letter, OutboxRecord) else letter.id,
         letter.event_id,
         letter.event_type,
         letter.channel,
@@ -397,7 +403,7 @@ def _row(letter: OutboxRecord | ConsumerDeadLetter) -> tuple[object, ...]:
         format_time(letter.due_at if isinstance(letter, OutboxRecord) else letter.updated_at),
         letter.last_error,
     )
-    return row if isinstance(letter, OutboxRecord) else (letter.consumer, *row)
+    return (getattr(letter, "consumer", "(outbox)"), *row) if kinds.consumers else row
 
 
 def _payload_text(letter: OutboxRecord | ConsumerDeadLetter) -> str | None:
@@ -414,14 +420,17 @@ def _text(value: object) -> object:
 def _audit_row(entry: AuditEntry) -> tuple[object, ...]:
     detail = {name: value for name, value in entry.detail.items() if value is not None}
     event_ids = detail.pop("event_ids", None)
-    ids = detail.pop("ids", None) or event_ids or []
-    is_of_outbox = entry.action in ("replay", "discard")
-    if is_of_outbox and event_ids:
-        # "ids" lists every selected row, whereas "event_ids" lists only the events that actually changed.
-        ids = event_ids
+    selected = detail.pop("ids", None) or []
+    # "ids" lists every selected row, whereas "event_ids" lists only the events that actually changed.
+    ids = event_ids or selected
     what = f"{ids[0]} and {len(ids) - 1} more" if len(ids) > 1 else str(ids[0]) if ids else ""
-    if detail.get("pending") and entry.affected < len(ids):
-        what += f" selected, {len(ids) - entry.affected} of them skipped"
+    if groups := detail.pop("letters", None):
+        channel = detail.pop("channel", "")
+        what += f" ({'first ' if entry.affected > 1 else ''}in {channel}): {', '.join(map(describe_letters, groups))}"
+    if skipped := detail.pop("skipped", 0):
+        what += f"; {skipped:,} skipped" if what else f"{skipped:,} skipped"
+    # --json has the job's ID.
+    detail.pop("job", None)
     # Scripts may parse the JSON in piped output.
     filters = detail.pop("filter", None) if sys.stdout.isatty() else None
     if detail:

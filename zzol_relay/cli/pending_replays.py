@@ -10,11 +10,13 @@ from typer.core import TyperCommand
 
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
+from zzol_relay.base.database.audit import AuditStore
 from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.context import confirm
 from zzol_relay.cli.failures import Exit
-from zzol_relay.cli.output import print_note, progress
-from zzol_relay.dead_letters.api import process_user
+from zzol_relay.cli.jobs import act, name_letters, report
+from zzol_relay.cli.output import print_note
+from zzol_relay.dead_letters.api import FailedEvents
 from zzol_relay.dead_letters.filters import DeadLetterFilter
 from zzol_relay.dead_letters.sql.failure_list import freeze
 from zzol_relay.dead_letters.sql.pending_replays import PendingReplayStore
@@ -43,13 +45,11 @@ def discard_pending(relay: Relay, ids: Sequence[int], row_filter: DeadLetterFilt
     total = len(ids) or store.count(row_filter).number
     if total:
         scope = f" ({filters})" if filters else ""
-        confirm(f"Permanently discard {quantity(total, 'pending replay')}{scope}?", yes)
-    discarded = 0
-    with progress("discarded", total) as report_progress:
-        for moved in store.move("discard", ids or row_filter, process_user()):
-            discarded += moved
-            report_progress(discarded)
-    print(f"discarded {discarded}", flush=True)
+        named = name_letters(store.by_row_numbers(ids))
+        confirm(f"{named}Permanently discard {quantity(total, 'pending replay')}{scope}?", yes)
+    replays = FailedEvents(store, AuditStore(process_of(relay).database), wake=lambda: None)
+    job = act(replays, "discard", ids or row_filter, expected=len(ids) or None, estimate=total)
+    discarded = report(relay, [job])
     if discarded < total:
         print_note(
             f"{total - discarded} of {total} are not pending, or are being handled right now."
@@ -62,8 +62,7 @@ def discard_pending(relay: Relay, ids: Sequence[int], row_filter: DeadLetterFilt
 def suggest_pending(relay: Relay, ids: Sequence[int], row_filter: DeadLetterFilter) -> None:
     """After a discard that found nothing, suggest ``--pending`` if any pending replays match."""
     store = _store(relay)
-    matching = store.ids_of(ids) if ids else store.search(row_filter, order="oldest", after=None, limit=1).letters
-    if matching:
+    if store.movable_among(ids, "discard") if ids else store.page(row_filter, limit=1).letters:
         print_note("replays that are waiting for their consumer were not discarded. Add --pending to discard them.")
 
 

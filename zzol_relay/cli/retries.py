@@ -11,11 +11,12 @@ from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.filters import InGroup, Limit, OfChannel, OfConsumer, OfType, WithError, refuse_empty_consumer
+from zzol_relay.cli.jobs import Wait, act, name_letters, report
 from zzol_relay.cli.output import MAX_GROUPS, print_groups, print_json, print_note, print_table
-from zzol_relay.cli.replay_wait import ReplayWaiter, Wait
 from zzol_relay.dead_letters.filters import DeadLetterFilter
 from zzol_relay.dead_letters.sql.failure_list import freeze
 from zzol_relay.operations.formatting import format_relative
+from zzol_relay.operations.sql.retries import cause_code
 
 _DISCARD_HELP = (
     "Discard events permanently. Asks for confirmation.\n\n"
@@ -56,7 +57,8 @@ def list_(
         ("No", "Consumer", "Event id", "Type", "Channel", "Attempts", "Next", "Error", "Where"),
         [
             (each.id, each.consumer or "(publishing)", each.event_id, each.event_type, each.channel, each.attempts,
-             format_relative(each.next_at), each.last_error, each.location or None)
+             "running now" if each.is_running else format_relative(each.next_at), each.last_error,
+             each.location or None)
             for each in found
         ],
     )  # fmt: skip
@@ -97,11 +99,8 @@ def move(
         raise typer.BadParameter("a discard has no result to wait for; leave out --wait")
     with open_relay(options_of(context)) as relay:
         if context.info_name == "now":
-            waiter = None if wait is None else ReplayWaiter(relay, wait)
-            moved = relay.retries.retry(ids or row_filter, tag=waiter.tag if waiter else None)
-            print(f"retried {moved}", flush=True)
-            if waiter and moved:
-                waiter.report(moved)
+            job = act(relay.retries, "retry", ids or row_filter, expected=len(set(ids)) if ids else None)
+            moved = report(relay, [job], wait)
         else:
             # Exclude events that start failing while the prompt is open: the user hasn't confirmed those.
             store = relay.retries.store
@@ -109,21 +108,16 @@ def move(
             spared = 0 if ids else store.count_spared(row_filter)
             rows = ids or store.movable_rows("discard", row_filter)
             row_filter = dataclasses.replace(row_filter, only_rows=frozenset(rows))
-            total = len(rows)
+            total = len(set(rows))
+            seen = store.by_row_numbers(ids or [])
             if total:
-                confirm(f"Permanently discard {quantity(total, 'event')}?", yes)
-            moved = relay.retries.discard(ids or row_filter, limit=total)
-            print(f"discarded {moved}")
+                confirm(f"{name_letters(seen)}Permanently discard {quantity(total, 'event')}?", yes)
+            changed = store.with_other_cause({each.id: cause_code(each) for each in seen})
+            moved = report(relay, [act(relay.retries, "discard", ids or row_filter, expected=total, changed=changed)])
             if spared:
                 print_note(
                     f"skipped {quantity(spared, 'event')} waiting for a newer release, or for an outage or a pause to"
                     " end. To discard such events, give their row numbers."
-                )
-            if moved < total:
-                print_note(
-                    f"could not discard {total - moved} of {quantity(total, 'event')}. An event can't be discarded if"
-                    " it is no longer being retried, is in the middle of an attempt, or is waiting behind an"
-                    " unpublished event."
                 )
     if not moved:
         raise typer.Exit(Exit.FAILED)

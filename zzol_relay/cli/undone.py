@@ -11,7 +11,8 @@ from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.filters import After, All, Count, Limit, OfChannel, OfType, Payload
-from zzol_relay.cli.output import print_json, print_json_line, print_pairs, print_table, progress, undone_fields
+from zzol_relay.cli.jobs import act, name_letters, report
+from zzol_relay.cli.output import print_json, print_json_line, print_pairs, print_table, undone_fields
 from zzol_relay.dead_letters.filters import DeadLetterFilter
 from zzol_relay.dead_letters.sql.failure_list import freeze
 from zzol_relay.operations.formatting import format_time, parse_duration, parse_number
@@ -147,12 +148,9 @@ def discard(
         total = len(ids) or undone.count(row_filter)
         if total:
             events = quantity(total, "undone event")
-            confirm(f"Discard {events}? An undone event may be the only trace of its transaction.", yes)
-        with progress("discarded", total) as report_progress:
-            moved = undone.discard(ids or row_filter, limit=total, progress=report_progress)
-    print(f"discarded {moved}")
-    if moved < total:
-        typer.echo(f"zzol-relay: {total - moved} of {total} are not on the list", err=True)
+            named = name_letters(undone.store.by_row_numbers(ids))
+            confirm(f"{named}Discard {events}? An undone event may be the only trace of its transaction.", yes)
+        moved = report(relay, [act(undone, "discard", ids or row_filter, expected=total)])
     if not moved:
         raise typer.Exit(Exit.FAILED)
 

@@ -91,6 +91,7 @@ class ConsumerRunner:
         self._isolation = None if consumer.webhook else isolation
         self._runs_in_threads = not consumer.webhook and not consumer.is_async
         self._backoffs = Backoffs(context, stores)
+        self._retries = stores.retries
         self._pauses = deployment.pauses
         self._deployment = deployment
         self._settings = context.settings
@@ -363,7 +364,8 @@ class ConsumerRunner:
                 if self._stopping or self.is_paused() or not self._lanes.buffer.holds(suspect.key, suspect.id):
                     return [LaneResult(first)]
             await self._count_redelivery(first)
-            return await self._execution.run(taken)
+            async with self._retries.marking(taken.lane_batches):
+                return await self._execution.run(taken)
 
     async def _count_redelivery(self, batch: LaneBatch) -> None:
         """Store the delivery counts in Redis before the handler runs, in case it crashes the process."""
@@ -482,4 +484,5 @@ class ConsumerRunner:
     async def _retry_on_request(self) -> None:
         while True:
             await asyncio.sleep(_REPLAY_POLL_SECONDS)
+            await self._retries.renew()
             await self._backoffs.poll()

@@ -19,9 +19,11 @@ from zzol_relay.base.config.parsing.values import as_strings
 from zzol_relay.base.database.connections.errors import is_outage
 from zzol_relay.base.errors import BrokerError, ConfigurationError, InvalidEventError, PausedError, SchemaError
 from zzol_relay.base.log import get_logger
+from zzol_relay.dashboard.audit import AuditPage
 from zzol_relay.dashboard.auth import Access, AuthRefusedError, Sessions
 from zzol_relay.dashboard.blocks import block_routes
 from zzol_relay.dashboard.clients import client_routes
+from zzol_relay.dashboard.confirmations import confirmation_routes
 from zzol_relay.dashboard.events import EventPages
 from zzol_relay.dashboard.failure_lists import failure_routes
 from zzol_relay.dashboard.headers import ErrorFallback, HeadCheck, HostCheck, SecurityHeaders
@@ -107,6 +109,7 @@ def make_dashboard(
         Route("/loss", site.page(overview.loss)),
         Route("/loss/dismiss", site.action(overview.dismiss_loss), methods=["POST"]),
         *failure_routes(site),
+        *confirmation_routes(site),
         *job_routes(site),
         Route("/pauses", site.page(pauses.list)),
         Route("/pauses/pause", site.action(pauses.pause), methods=["POST"]),
@@ -116,7 +119,7 @@ def make_dashboard(
         Route("/events/{id}", site.page(events.event)),
         Route("/find", site.page(events.find)),
         Route("/history", site.page(HistoryPage(site).show)),
-        Route("/audit", site.page(events.audit)),
+        Route("/audit", site.page(AuditPage(site).show)),
         Route("/scheduled", site.page(ScheduledPages(site).list)),
         Route("/scheduled/cancel", site.action(ScheduledPages(site).cancel), methods=["POST"]),
         Route("/scheduled/events/{id}", site.page(ScheduledPages(site).show)),

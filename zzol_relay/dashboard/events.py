@@ -1,4 +1,4 @@
-"""The event history, search and audit log pages."""
+"""The event history and search pages."""
 
 from __future__ import annotations
 
@@ -13,26 +13,21 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from zzol_relay.base.config.settings import Settings
-from zzol_relay.base.database.audit import AuditEntry
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.redis.keys import ShardKeys
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.dashboard.scheduled import with_ids
 from zzol_relay.dead_letters.sql.consumer_list import ConsumerDeadLetterStore
+from zzol_relay.dead_letters.sql.job_results import JobResults
 from zzol_relay.operations.diagnosis.disagreements import settings_among
 from zzol_relay.operations.event_history import DirectEvent
-from zzol_relay.operations.filter_words import describe_filter, readable_time
 from zzol_relay.operations.find import Found
-from zzol_relay.operations.formatting import format_payload, parse_event_id, parse_number
+from zzol_relay.operations.formatting import format_payload, parse_event_id
 from zzol_relay.operations.sql.consumer_states import overall_status
 from zzol_relay.outbox.records import OutboxRecord
 
-_PAGE_SIZE = 50
 _MAX_AUDIT_ENTRIES = 300
-_MAX_CAUSE_EXAMPLES = 20
-"""How many of an audit entry's events are read to find the name of its cause."""
-_TIME_DETAILS = ("since", "until", "found_at")
 _MAX_QUERY_LENGTH = 300
 _MAX_RESULTS = 25
 _MAX_SEARCHED_TIMERS = 50_000
@@ -43,7 +38,7 @@ _LONG_SEARCH_SECONDS = 2.0
 
 
 class EventPages:
-    """The pages for an event's history, the search and the audit log."""
+    """The pages for an event's history and for the search."""
 
     def __init__(self, site: Site) -> None:
         self._site = site
@@ -67,6 +62,8 @@ class EventPages:
             if timer is not None:
                 return RedirectResponse(f"{root(request)}/scheduled/events/{event_id}", 303)
         if history is None:
+            if event_id is not None and (to_audit_log := await self._to_audit_log(request, event_id)):
+                return to_audit_log
             raise HTTPException(404, "This event was not found. It may have been deleted after its retention period.")
         record = history.record
         before = await self._site.fetch(parts.finder.predecessor, record) if isinstance(record, OutboxRecord) else None
@@ -80,6 +77,11 @@ class EventPages:
             payload=format_payload(record.payload) if shown else None, cause=parse_event_id(record.causation_id or ""),
             max_attempts=settings.max_attempts, policy=settings.on_dead_letter,
         )  # fmt: skip
+
+    async def _to_audit_log(self, request: Request, event_id: uuid.UUID) -> Response | None:
+        """Redirect to the operators' actions on an event that is gone, if there were any."""
+        actions = await self._site.fetch(JobResults(self._site.parts.audit.database).of_event, event_id)
+        return RedirectResponse(f"{root(request)}/audit?event={event_id}", 303) if actions else None
 
     def _deployment_settings(self) -> Settings:
         parts = self._site.parts
@@ -106,6 +108,9 @@ class EventPages:
         if event_id is not None and not only:
             # A dead letter outlasts the event's row and its stream entry.
             entries = await self._site.fetch(self._dead_letters.open_of_event, event_id)
+            is_gone = not entries and not any(result and result.events for result in found.values())
+            if is_gone and (to_audit_log := await self._to_audit_log(request, event_id)):
+                return to_audit_log
         else:
             entries = await self._site.fetch(self._site.parts.finder.dead_letters_of_entry, wanted)
         listed = [event for result in found.values() if result for event in result.events]
@@ -130,66 +135,8 @@ class EventPages:
             or parts.scheduled.get(event_id)
         )
 
-    async def audit(self, request: Request, viewer: Viewer) -> Response:
-        below = parse_number(request.query_params.get("below", ""))
-        entries = await self._site.fetch(self._site.parts.audit.page, below=below, limit=_PAGE_SIZE)
-        causes = await self._site.fetch(self._name_causes, entries)
-        described = [(entry, _split_detail(entry.detail, causes)) for entry in entries]
-        return self._site.render(
-            request, "audit.html", viewer, entries=described,
-            next=entries[-1].id if len(entries) == _PAGE_SIZE else None, begins=below is None,
-        )  # fmt: skip
-
-    def _name_causes(self, entries: Sequence[AuditEntry]) -> dict[int, str]:
-        """Name the causes that these entries filtered by. The log stores only a hash, so this needs their events."""
-        parts = self._site.parts
-        names: dict[int, str] = {}
-        for entry in entries:
-            cause = _filter_of(entry.detail).get("cause")
-            if cause is None or cause in names:
-                continue
-            if entry.action in ("replay", "discard"):
-                event_ids = [uuid.UUID(id) for id in entry.detail.get("event_ids", [])[:_MAX_CAUSE_EXAMPLES]]
-                found = parts.dead_letters.store.cause_among(event_ids, cause)
-            else:
-                letters = parts.retries if entry.action.startswith("retries-") else parts.consumer_dead_letters
-                found = letters.store.cause_among(entry.detail.get("ids", [])[:_MAX_CAUSE_EXAMPLES], cause)
-            if found is not None and any(found):
-                names[cause] = " at ".join(filter(None, found))
-        return names
-
 
 def _keys_of(record: OutboxRecord | DirectEvent) -> list[str]:
     """Return the Redis keys that only this event or its channel uses when it is published. All must be strings."""
     keys = ShardKeys(record.stream_key)
     return [keys.seen(str(record.event_id)), keys.last_sequence(record.channel), keys.setback_state(record.channel)]
-
-
-def _filter_of(detail: dict[str, Any]) -> dict[str, Any]:
-    fields = detail.get("filter")
-    return fields if isinstance(fields, dict) else {}
-
-
-def _filter_in_words(fields: dict[str, Any], causes: dict[int, str]) -> str:
-    """Describe a filter without the IDs of its cause and group, which the dashboard shows nowhere else."""
-    words = [describe_filter({name: value for name, value in fields.items() if name not in ("cause", "group")})]
-    if "cause" in fields:
-        name = causes.get(fields["cause"])
-        words.append(f"caused by {name}" if name else "one selected cause")
-    if "group" in fields:
-        words.append("one group of similar errors")
-    return ", ".join(filter(None, words))
-
-
-def _split_detail(detail: dict[str, Any], causes: dict[int, str]) -> dict[str, Any]:
-    """Split an audit entry's ``detail`` into the parts that the template shows."""
-    known = ("event_ids", "ids", "filter", "tag")
-    rest = {name: value for name, value in detail.items() if name not in known and value is not None}
-    return {
-        "event_ids": list(detail.get("event_ids") or ()),
-        "ids": list(detail.get("ids") or ()),
-        "all": isinstance(detail.get("filter"), dict),
-        "filter": _filter_in_words(_filter_of(detail), causes),
-        "tag": detail.get("tag"),
-        "rest": {name: readable_time(value) if name in _TIME_DETAILS else value for name, value in rest.items()},
-    }

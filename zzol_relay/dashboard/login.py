@@ -16,8 +16,9 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting.masking import mask_url
 from zzol_relay.dashboard.auth import REMEMBER_BROWSER_SECONDS, client_of
 from zzol_relay.dashboard.forms import read_form
-from zzol_relay.dashboard.origins import check_csrf
+from zzol_relay.dashboard.origins import check_csrf, uses_https
 from zzol_relay.dashboard.pages import Site, root
+from zzol_relay.dashboard.searches import SEARCH_COOKIE
 from zzol_relay.operations.diagnosis.report import diagnose
 
 _log = get_logger("zzol_relay.dashboard")
@@ -63,7 +64,7 @@ class Login:
         # The cookie deliberately outlives the session, so that the login rate limiter still recognizes this browser.
         response.set_cookie(
             await sessions.cookie_name(), session, max_age=REMEMBER_BROWSER_SECONDS,
-            path=root(request) or "/", httponly=True, samesite="lax", secure=_uses_https(request),
+            path=root(request) or "/", httponly=True, samesite="lax", secure=uses_https(request),
         )  # fmt: skip
         _log.info("login to the dashboard", extra={"client": client, "role": role})
         return response
@@ -85,26 +86,13 @@ class Login:
             if is_denied(error):
                 text += f" Grant the dashboard SELECT, INSERT and DELETE on {self._site.parts.logouts.table_name}."
             response = self._site.login_form(request, "/", text, 503)
-        for name in sessions.cookies_of(request):
+        for name in (*sessions.cookies_of(request), SEARCH_COOKIE):
             response.delete_cookie(name, path=root(request) or "/")
         return response
 
     def _check_enabled(self) -> None:
         if not self._site.sessions.access.has_login:
             raise HTTPException(404, "This dashboard has no login page.")
-
-
-def _uses_https(request: Request) -> bool:
-    """Return whether the client sent this form over TLS, either to this server or to a proxy.
-
-    This reads the proxy headers directly, because by default uvicorn ignores them if the proxy is on another host. They
-    don't have to be trustworthy: a client that forges them only restricts its own cookie.
-    """
-    headers = request.headers
-    # Each proxy on the way may add its own scheme. The first one is the client's.
-    forwarded_scheme = headers.get("x-forwarded-proto", "").partition(",")[0].strip()
-    is_from_https_page = "sec-fetch-site" in headers and headers.get("origin", "").startswith("https://")
-    return request.url.scheme == "https" or forwarded_scheme == "https" or is_from_https_page
 
 
 def local_path(next_path: str) -> str:

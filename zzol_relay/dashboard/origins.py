@@ -51,3 +51,16 @@ def _host(address: str) -> str | None:
         return parts.hostname if parts.scheme in ("http", "https") else None
     except ValueError:
         return None
+
+
+def uses_https(request: Request) -> bool:
+    """Return whether the client sent this form over TLS, either to this server or to a proxy.
+
+    This reads the proxy headers directly, because by default uvicorn ignores them if the proxy is on another host. They
+    don't have to be trustworthy: a client that forges them only restricts its own cookie.
+    """
+    headers = request.headers
+    # Each proxy on the way may add its own scheme. The first one is the client's.
+    forwarded_scheme = headers.get("x-forwarded-proto", "").partition(",")[0].strip()
+    is_from_https_page = "sec-fetch-site" in headers and headers.get("origin", "").startswith("https://")
+    return request.url.scheme == "https" or forwarded_scheme == "https" or is_from_https_page

@@ -6,13 +6,14 @@ import getpass
 import uuid
 from builtins import list as list_of
 from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from zzol_relay.base.background.callables import refuse_async
 from zzol_relay.base.database.audit import AuditEntry, AuditStore
 from zzol_relay.base.errors import DeadLetterError
 from zzol_relay.dead_letters.filters import DeadLetterFilter, ErrorGroup
-from zzol_relay.dead_letters.sql.failure_list import Action, FailureList
+from zzol_relay.dead_letters.job import Action, Job, State
+from zzol_relay.dead_letters.sql.failure_list import FailureList
 
 Letter = TypeVar("Letter")
 Id = TypeVar("Id", uuid.UUID, int)
@@ -70,18 +71,9 @@ class FailedEvents(Generic[Letter, Id]):
         out_of_order: bool = False,
     ) -> int:
         refuse_async(progress=progress)
-        store = self.store.out_of_order() if out_of_order else self.store
-        total = 0
-        try:
-            for moved in store.move(action, which, actor or process_user(), limit=limit, tag=tag):
-                total += moved
-                if progress is not None:
-                    progress(total)
-        finally:
-            if total:
-                # Do this after a discard too, because discarding an event may unblock the next one in its channel.
-                self._wake()
-        return total
+        job = self.store.new_job(action, actor or process_user(), tag=tag)
+        run_job(self, job, which, limit=limit, progress=progress, out_of_order=out_of_order)
+        return job.moved
 
 
 class DeadLetters(FailedEvents[Letter, Id]):
@@ -145,6 +137,38 @@ class DeadLetters(FailedEvents[Letter, Id]):
         return self._move(
             "replay", which, limit=limit, actor=actor, progress=progress, tag=tag, out_of_order=out_of_order
         )
+
+
+def run_job(
+    letters: Any,
+    job: Job,
+    which: Sequence[Any] | DeadLetterFilter,
+    *,
+    limit: int | None = None,
+    progress: Progress | None = None,
+    out_of_order: bool = False,
+) -> None:
+    """Run a job on one of the operator's lists, until it is done or someone stops it. ``job`` then has the counts."""
+    store = letters.store.out_of_order() if out_of_order else letters.store
+    state: State = "done"
+    try:
+        for _ in store.move(job, which, limit=limit):
+            if progress is not None:
+                progress(job.moved)
+            # Once all letters are processed, it is too late to stop.
+            if job.stop_requested_by and job.remaining != 0:
+                state = "stopped"
+                break
+    except BaseException as error:
+        state = "failed"
+        job.error = type(error).__name__
+        raise
+    finally:
+        job.state = state
+        store.jobs.end(job)
+        if job.moved and isinstance(letters, FailedEvents):
+            # Do this after a discard too, because discarding an event may unblock the next one in its channel.
+            letters._wake()
 
 
 def process_user() -> str:

@@ -69,6 +69,7 @@ class Retry:
         first_at: When the first failure occurred.
         last_at: When the latest failure occurred.
         next_at: When the next attempt is due, if the status is ``RETRYING``.
+        is_running: Whether a retry is running right now, in which case it can't be retried or discarded.
     """
 
     id: int
@@ -86,6 +87,7 @@ class Retry:
     first_at: datetime
     last_at: datetime
     next_at: datetime
+    is_running: bool = False
 
     @property
     def unsolved(self) -> bool:

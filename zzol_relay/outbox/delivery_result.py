@@ -17,6 +17,8 @@ class SentRow(NamedTuple):
     entry_id: str
     event_id: uuid.UUID
     stream_key: str
+    attempts: tuple[str, ...] = ()
+    """The names under which operators' jobs may be waiting for this attempt. Empty for a first attempt."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -55,6 +55,11 @@ OLD_ROWS = """
         VALUES ('fedcba9876543210', 'k', '1-0', 's', 't', 1, '1', NOW(), 'DISCARDED', '2020-01-01', '2020-01-01');
     INSERT INTO zzol_relay_block (id, user_id, channel, changed_at, kept_until)
         VALUES ('0123456789abcdef', 'lifted', '', '2020-01-01', '2020-01-01');
+    INSERT INTO zzol_relay_job (id, action, actor, moved, state, error, stop_requested_by, started_at, active_at)
+        VALUES ('old', 'discard', 'ann', 1, 'done', '', '', '2020-01-01', '2020-01-01');
+    INSERT INTO zzol_relay_job_item (job_id, position, letters, consumer, event_type, cause, outcome, reason,
+            other_actor, created_at)
+        VALUES ('old', 0, 1, '', 't', '', 'discarded', '', '', '2020-01-01');
     UPDATE zzol_outbox_event SET status = 'PUBLISHED', due_at = '2020-01-01' WHERE sequence = 1;
     UPDATE zzol_outbox_event SET status = 'IN_PROGRESS', due_at = '2020-01-01' WHERE sequence = 2
 """
@@ -316,7 +321,7 @@ def test_the_documented_privileges_fit_an_operator(make_user, engine, producer, 
     relay = make_relay(user.engine, [], redis_url=user.redis_url, start=False)
     relay.ping_redis()
     assert relay.dead_letters.replay([events[0].event_id]) == relay.dead_letters.discard([events[1].event_id]) == 1
-    assert relay.consumer_dead_letters.replay(DeadLetterFilter()) == 1
+    assert relay.consumer_dead_letters.replay(DeadLetterFilter(), out_of_order=True) == 1
     assert relay.retries.discard(DeadLetterFilter()) == 1
     add_undone(engine, 1)
     assert relay.undone_events.discard(DeadLetterFilter()) == 1

@@ -45,7 +45,7 @@ COMMANDS = (
     "retries discard --all --consumer c0 --yes",
     "dead-letters list", "dead-letters list --count", "dead-letters errors", "dead-letters show {event}",
     "dead-letters list --consumers", "dead-letters errors --consumers", "dead-letters audit",
-    "dead-letters replay --all --channel room:replayed --yes", "dead-letters discard --all --yes",
+    "dead-letters replay --all --outbox --channel room:replayed --yes", "dead-letters discard --all --outbox --yes",
     "dead-letters replay --all --consumer c0 --yes", "dead-letters discard --all --consumer c1 --yes",
     "undone list", "undone show {undone}", "undone export", "undone discard --all --yes",
     "republish --since 1m --yes", "dismiss-loss --yes", "forget-per-user room", "reshard chat {shards}",

@@ -191,7 +191,10 @@ def test_a_full_batch_of_pending_replays_is_discarded(fill, relay, database):
     fill(TABLES.inbox_dead_letter, 500, status="'PENDING'")
     fill(TABLES.inbox, 500)
     fill(TABLES.failure, 500)
-    assert sum(PendingReplayStore(database, relay.settings).move("discard", DeadLetterFilter(), "test")) == 500
+    store = PendingReplayStore(database, relay.settings)
+    job = store.new_job("discard", "test")
+    list(store.move(job, DeadLetterFilter()))
+    assert job.moved == 500
 
 
 def test_the_cleanup_deletes_more_than_one_list(fill, database):

@@ -1,16 +1,14 @@
 """The audit log in ``relay_audit``: what operators did, and when.
 
-The table also holds *job records*, which dashboard processes use to share a job's state. They aren't audit entries, but
-earlier releases list them as if they were. To be harmless there, a job record has no ``tag``, no event IDs and no
-affected rows, and names the job as its actor.
+Release 1.11 also wrote *job records* to this table, with which its dashboard processes shared a job's state. They
+aren't audit entries, so they are skipped until they expire.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import enum
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
 
@@ -21,13 +19,7 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.tables import Tables
 
-
-class JobRecord(enum.StrEnum):
-    """The ``action`` of a job record."""
-
-    START = "job-start"
-    STOP_REQUEST = "job-stop-request"
-    END = "job-end"
+_JOB_RECORDS = ("job-start", "job-stop-request", "job-end")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -63,12 +55,12 @@ def write_audit(
 
 
 class AuditStore:
-    """Reads and writes audit entries and job records."""
+    """Reads and writes audit entries."""
 
     def __init__(self, database: Database) -> None:
         self._db = database
         self._t = database.tables.audit
-        self._is_entry = self._t.c.action.not_in([record.value for record in JobRecord])
+        self._is_entry = self._t.c.action.not_in(_JOB_RECORDS)
 
     @property
     def database(self) -> Database:
@@ -78,17 +70,6 @@ class AuditStore:
         """Return a page of entries, newest first. If ``below`` is given, return only entries with a lower ID."""
         chosen = select(self._t).where(self._is_entry).order_by(self._t.c.id.desc()).limit(limit)
         return self._read(chosen if below is None else chosen.where(self._t.c.id < below))
-
-    def get(self, id: int) -> AuditEntry | None:
-        """Return the entry with this ID, or None if it doesn't exist."""
-        return next(iter(self._read(select(self._t).where(self._t.c.id == id))), None)
-
-    def scan_for_tag(self, tag: str, *, above: int, limit: int) -> Sequence[tuple[int, datetime, int, bool]]:
-        """Return ``(id, at, affected, has_tag)`` for the first ``limit`` rows with an ID greater than ``above``."""
-        c = self._t.c
-        is_tagged = func.instr(c.detail, b'"tag":' + orjson.dumps(tag)) > 0
-        chosen = select(c.id, c.at, c.affected, is_tagged).where(c.id > above).order_by(c.id).limit(limit)
-        return self._db.read("audit", chosen)
 
     def covers_since(self, since: datetime, limit: int) -> bool:
         """Return whether the newest ``limit`` entries include every entry written from ``since`` onward."""
@@ -119,18 +100,6 @@ class AuditStore:
             ),
         )
 
-    def write_job_record(self, job_id: str, record: JobRecord, detail: Mapping[str, Any]) -> None:
-        self.write(actor=_job_actor(job_id), action=record.value, affected=0, detail=detail)
-
-    def job_records(self, job_id: str, *, above: int) -> dict[str, AuditEntry]:
-        """Return the job's records with an ID greater than ``above``, keyed by action."""
-        c = self._t.c
-        # Find the IDs first, so that the scan doesn't load the large ``detail`` of every batch's audit entry.
-        of_job = select(c.id).where(c.id > above, c.actor == _job_actor(job_id), ~self._is_entry)
-        ids = [row.id for row in self._db.read("audit", of_job)]
-        records = self._read(select(self._t).where(c.id.in_(ids)).order_by(c.id)) if ids else []
-        return {record.action: record for record in records}
-
     def _search_newest(self, limit: int, matches: ColumnElement[bool]) -> tuple[list[int], int]:
         """Search the newest ``limit`` entries. Return the matching IDs and the highest ID that wasn't searched.
 
@@ -158,7 +127,3 @@ class AuditStore:
     def _read(self, chosen: Select[Any]) -> list[AuditEntry]:
         rows = self._db.read("audit", chosen)
         return [AuditEntry(r.id, r.at, r.actor, r.action, r.affected, orjson.loads(r.detail)) for r in rows]
-
-
-def _job_actor(job_id: str) -> str:
-    return f"job {job_id}"

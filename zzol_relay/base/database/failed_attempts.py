@@ -20,6 +20,7 @@ from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.connections.binary_values import bytes_safe
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, seconds_since, utc_now
+from zzol_relay.base.database.job_items import Outcome, end_waits, next_retry
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.reporting.error_report import MAX_ERROR, ErrorReport
@@ -105,6 +106,7 @@ def record_attempts(connection: Connection, tables: Tables, consumer: str, attem
     known = {bytes(row.event_id): row for row in connection.execute(chosen)}
     new = []
     changed = []
+    retried = []
     for attempt in attempts:
         before = known.get(attempt.event_id)
         times = [*(before.attempt_times.split() if before else ()), now.isoformat()]
@@ -120,6 +122,9 @@ def record_attempts(connection: Connection, tables: Tables, consumer: str, attem
         }
         if before:
             changed.append({**values, "row": before.id})
+            # A consumer's last attempt goes on until it has stored the dead letter, or compensated the event.
+            if attempt.retry_in is not None or not consumer:
+                retried.append((before.id, next_retry(consumer, attempt.event_id)))
         else:
             names = ("event_id", "stream_key", "channel", "sequence", "event_type")
             event = {name: getattr(attempt, name) for name in names}
@@ -128,6 +133,9 @@ def record_attempts(connection: Connection, tables: Tables, consumer: str, attem
         connection.execute(t.insert(), new)
     if changed:
         connection.execute(update(t).where(t.c.id == bindparam("row")), changed)
+    if retried and consumer:
+        connection.execute(update_by_key(t).where(t.c.id.in_([id for id, _ in retried])).values(running_until=None))
+    end_waits(connection, tables, [name for _, name in retried], Outcome.FAILED)
 
 
 def outcome_columns(tables: Tables) -> tuple[Any, Any]:
@@ -148,6 +156,12 @@ def is_retrying(tables: Tables) -> ColumnElement[bool]:
     status, outcome = outcome_columns(tables)
     unpublished = and_(c.consumer == "", status.in_(sorted(UNPUBLISHED)))
     return and_(c.status == RETRYING, or_(unpublished, and_(c.consumer != "", outcome.is_(None))))
+
+
+def is_running(tables: Tables) -> ColumnElement[bool]:
+    """Build a ``relay_failure`` condition that matches the retries that a consumer has marked as running."""
+    until = tables.failure.c.running_until
+    return and_(until.is_not(None), until > utc_now())
 
 
 def waits_for_release_or_outage(tables: Tables) -> ColumnElement[bool]:
@@ -229,6 +243,33 @@ class FailedAttempts:
             return True
 
         return self._db.run("failures", work)
+
+    def mark_running(self, consumer: str, event_ids: Collection[uuid.UUID], seconds: float) -> dict[uuid.UUID, int]:
+        """Mark those of the events that have failed before as running for ``seconds``, and return their row IDs."""
+        tables = self._db.tables
+        c = self._t.c
+        rows: list[Any] = []
+        for ids in batched([each.bytes for each in event_ids], _BATCH_ROWS):
+            chosen = select(c.id, c.event_id, c.last_at).where(c.consumer == consumer, c.event_id.in_(ids))
+            rows += self._db.read("failures", chosen)
+
+        def work(connection: Connection) -> None:
+            for row in sorted(rows):
+                connection.execute(update(self._t).where(c.id == row.id).values(running_until=from_now(seconds)))
+                # An older request was for an attempt that has left no outcome. It must not get this attempt's.
+                is_older = tables.job_item.c.created_at < row.last_at
+                end_waits(connection, tables, [next_retry(consumer, bytes(row.event_id))], Outcome.UNKNOWN, is_older)
+
+        if rows:
+            self._db.run("failures", work)
+        return {uuid.UUID(bytes=bytes(row.event_id)): row.id for row in rows}
+
+    def change_marks(self, row_ids: Sequence[int], seconds: float | None) -> None:
+        """Renew the marks on running retries, or remove them if ``seconds`` is None."""
+        c = self._t.c
+        marked = update_by_key(self._t).where(c.id.in_(row_ids), c.running_until.is_not(None))
+        change = marked.values(running_until=None if seconds is None else from_now(seconds))
+        self._db.run_autocommit("failures", lambda connection: connection.execute(change))
 
     def retries(self, consumer: str, event_ids: Collection[uuid.UUID]) -> dict[uuid.UUID, StoredRetry]:
         """Return the scheduled retry of each of these events that has one."""

@@ -12,12 +12,13 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgspec
-from sqlalchemy import Connection, Row, Select, bindparam, func, select, update
+from sqlalchemy import Connection, Row, Select, Update, bindparam, func, select, update
 from sqlalchemy.exc import IntegrityError
 
 from zzol_relay.base.database.connections.binary_values import bytes_safe
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
+from zzol_relay.base.database.job_items import Outcome, consumer_replay, end_waits, next_retry
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
@@ -101,6 +102,7 @@ class _ReplayStatements:
         # Match the replay count too, because an operator may have replayed the dead letter again since we read it.
         is_same_replay = (c.id == bindparam("row"), c.status == "PENDING", c.replays == bindparam("replay"))
         self.end_replay = update(table).where(*is_same_replay).values(updated_at=utc_now())
+        self.finish = self.end_replay.values(status="DONE")
 
 
 class DeadLetterQueue:
@@ -206,14 +208,21 @@ class DeadLetterQueue:
         waiting = select(t.c.id).where(t.c.status == "PENDING", t.c.consumer == consumer).limit(limit)
         return self._db.run("inbox_replay", lambda connection: list(connection.scalars(waiting)))
 
-    def finish(self, connection: Connection, dead: Replay) -> None:
+    def finish(self, connection: Connection, dead: Replay, outcome: Outcome) -> None:
         """Mark a replay as done, in the handler's transaction."""
-        connection.execute(self._statements.end_replay, {"row": dead.id, "replay": dead.replays, "status": "DONE"})
+        self._end(connection, dead, outcome, self._statements.finish)
 
-    def put_back(self, connection: Connection, dead: Replay, error: str) -> None:
+    def put_back(self, connection: Connection, dead: Replay, error: str, outcome: Outcome = Outcome.FAILED) -> None:
         """Turn a failed replay back into a dead letter."""
         statement = self._statements.end_replay.values(status="DEAD_LETTER", last_error=storable(connection, error))
-        connection.execute(statement, {"row": dead.id, "replay": dead.replays})
+        self._end(connection, dead, outcome, statement)
+
+    def _end(self, connection: Connection, dead: Replay, outcome: Outcome, statement: Update) -> None:
+        if not connection.execute(statement, {"row": dead.id, "replay": dead.replays}).rowcount:
+            return
+        # If the replay was postponed, an operator may have asked to retry it now.
+        retry = [] if dead.event_id is None else [next_retry(dead.consumer, dead.event_id.bytes)]
+        end_waits(connection, self._db.tables, [consumer_replay(dead.id, dead.replays), *retry], outcome)
 
     def fail(self, dead: Replay, error: str) -> None:
         """Run ``put_back`` in a separate transaction."""

@@ -7,6 +7,7 @@ import dataclasses
 from zzol_relay.base.database.failed_attempts import FailedAttempts
 from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
 from zzol_relay.consumers.failures.replays import UnfinishedReplays
+from zzol_relay.consumers.failures.running_retries import RunningRetries
 from zzol_relay.consumers.failures.unfinished_calls import UnfinishedCalls
 from zzol_relay.consumers.sql.dead_letter_queue import DeadLetterQueue
 from zzol_relay.consumers.sql.inbox import Inbox
@@ -22,6 +23,8 @@ class ConsumerStores:
     """Failed events that are waiting for an operator."""
     failures: FailedAttempts
     """Failed attempts, for operators to inspect."""
+    retries: RunningRetries
+    """Marks the retries that are running."""
     unfinished_calls: UnfinishedCalls
     """Counts the calls that started and never ended."""
     unfinished_replays: UnfinishedReplays

@@ -281,8 +281,12 @@ class WebhookExecution:
         return results + [part.result for part in parts]
 
     async def _write_inbox(self, done: list[LaneProgress]) -> None:
+        def write(steps: _Steps) -> None:
+            self._stores.inbox.write(steps.connection, done)
+            self._stores.retries.store_outcomes(steps.connection, done)
+
         try:
-            await self._in_transaction(lambda steps: self._stores.inbox.write(steps.connection, done))
+            await self._in_transaction(write)
         except Exception:
             self._has_write_failed = True
             raise

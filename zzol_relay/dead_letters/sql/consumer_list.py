@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -16,13 +16,15 @@ from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import is_denied
+from zzol_relay.base.database.job_items import consumer_replay
 from zzol_relay.base.database.last_applied import is_overtaken
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.errors import DeadLetterError
 from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
 from zzol_relay.consumers.sql.dead_letter_queue import to_dead_letter
 from zzol_relay.dead_letters.filters import DeadLetterFilter
-from zzol_relay.dead_letters.sql.failure_list import BATCH, Action, FailureList, ListSchema
+from zzol_relay.dead_letters.job import Action, Job, Skip
+from zzol_relay.dead_letters.sql.failure_list import BATCH, FailureList, ListSchema
 
 
 class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
@@ -47,12 +49,13 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
         names = select(consumer).where(self._is_listed).distinct().order_by(consumer).limit(limit)
         return [name for (name,) in self._db.read("dead_letters", names)]
 
-    def of_events(self, event_ids: Sequence[uuid.UUID], *, limit: int) -> list[ConsumerDeadLetter]:
-        """Return the dead letters for these events. Event IDs aren't indexed, so this may scan every dead letter."""
-        searched = self._listed(DeadLetterFilter(), "oldest", None)
-        is_wanted = self._t.c.event_id.in_([event_id.bytes for event_id in event_ids])
-        chosen = searched.with_only_columns(*self._columns(payloads=False)).where(is_wanted).limit(limit)
-        return [self._letter(row, payload=False) for row in self._db.read("dead_letters", chosen)]
+    def of_events(self, event_ids: Sequence[uuid.UUID]) -> list[ConsumerDeadLetter]:
+        """Return the dead letters of these events, whatever their status."""
+        letters = []
+        for some in batched([event_id.bytes for event_id in event_ids], BATCH):
+            chosen = select(*self._columns(payloads=False)).where(self._t.c.event_id.in_(some))
+            letters += [self._letter(row, payload=False) for row in self._db.read("dead_letters", chosen)]
+        return sorted(letters, key=lambda letter: letter.id)
 
     def open_of_event(self, event_id: uuid.UUID) -> list[ConsumerDeadLetter]:
         """Return an event's dead letters and pending replays. This scans every row that has either status."""
@@ -108,6 +111,9 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
             ids = sorted(ids)
         return super()._batches(action, ids)
 
+    def _next_attempt(self, letter: ConsumerDeadLetter) -> str:
+        return consumer_replay(letter.id, letter.replays + 1)
+
     def _payload_column(self) -> Any:
         return self._t.c.fields
 
@@ -124,21 +130,12 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
 class _OutOfOrderReplays(ConsumerDeadLetterStore):
     """Stores the operator's permission with each replay. It names the replay's number, so it covers no later replay."""
 
-    def _move(
-        self,
-        action: Action,
-        ids: Sequence[int],
-        letters: Sequence[Any],
-        actor: str,
-        detail: Mapping[str, Any],
-        failed_before: Any = None,
-    ) -> int:
-        return super()._move(action, ids, letters, actor, {**detail, "out_of_order": True}, failed_before)
+    _audit_flag = "out_of_order"
 
     def _change(
-        self, connection: Connection, action: Action, letters: Sequence[Any], failed_before: Any
+        self, connection: Connection, job: Job, letters: Sequence[Any], failed_before: Any, skips: dict[int, Skip]
     ) -> Sequence[Any]:
-        changed = super()._change(connection, action, letters, failed_before)
+        changed = super()._change(connection, job, letters, failed_before, skips)
         c = self._t.c
         allow = update_by_key(self._t).where(c.id.in_(self._ids(changed))).values(out_of_order_replay=c.replays)
         try:

@@ -15,6 +15,8 @@ from typing import Any
 
 from sqlalchemy import Connection, Row, String, Table, case, func, literal, select
 
+from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.database.tables import MAX_CAUSE
 from zzol_relay.dead_letters.filters import ErrorGroup
 from zzol_relay.dead_letters.sql.error_groups import count_events, read_groups
 
@@ -75,6 +77,19 @@ def describe_cause(connection: Connection, table: Table, id: int, *, location: A
     described = select(_exception(table), location).where(table.c.id == id)
     exception, line = connection.execute(described).first() or ("", "")
     return exception, line or ""
+
+
+def name_causes(database: Database, table: Table, ids: Sequence[int], *, location: Any) -> dict[int, str]:
+    """Return each row's cause, such as ``KeyError at app.py:21``. It never contains the error message."""
+    if not ids or "last_error" not in table.c:
+        return {}
+    rows = database.read("dead_letters", select(table.c.id, _exception(table), location).where(table.c.id.in_(ids)))
+    names = {}
+    for id, exception, line in rows:
+        # An error that isn't an exception may start with any word.
+        is_type = all(part.isidentifier() for part in (exception or "").split("."))
+        names[id] = " at ".join(filter(None, (exception if is_type else "", line)))[:MAX_CAUSE]
+    return names
 
 
 def read_causes(

@@ -13,7 +13,7 @@ import math
 import sys
 import time
 import uuid
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any, Generic, Literal, TypeVar
 
@@ -39,15 +39,17 @@ from zzol_relay.base.database.audit import write_audit
 from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, utc_now
-from zzol_relay.base.database.failed_attempts import RETRYING
+from zzol_relay.base.database.job_items import Outcome
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import in_stream
 from zzol_relay.base.errors import ConfigurationError, DeadLetterError
 from zzol_relay.base.log import get_logger
 from zzol_relay.dead_letters.filters import DeadLetterFilter, ErrorGroup
+from zzol_relay.dead_letters.job import Action, Job, JobItem, Skip, audit_summary
 from zzol_relay.dead_letters.sql import row_ids
-from zzol_relay.dead_letters.sql.error_causes import CauseSummary, cause_id, describe_cause, read_causes
+from zzol_relay.dead_letters.sql.error_causes import CauseSummary, cause_id, describe_cause, name_causes, read_causes
 from zzol_relay.dead_letters.sql.error_groups import count_events, in_group, read_groups, select_buckets
+from zzol_relay.dead_letters.sql.jobs import JobStore
 
 _log = get_logger("zzol_relay")
 
@@ -65,7 +67,6 @@ _MAX_RECOUNTED_ROWS = 250_000
 _MAX_FROZEN_AGE_SECONDS = 1000 * 365 * 86_400
 """Subtracting a much greater age would overflow a ``datetime``."""
 
-Action = Literal["replay", "retry", "discard"]
 Order = Literal["newest", "oldest"]
 Letter = TypeVar("Letter")
 Id = TypeVar("Id", uuid.UUID, int)
@@ -136,7 +137,7 @@ class Count:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PreviewCount(Count):
-    """The result of a dry run: the action would move ``number`` events, starting with the row ``first_id``.
+    """The result of a dry run: the action would move ``number`` events, starting with the ``first_rows``.
 
     ``exhausted`` counts the additional events that would be skipped for having reached ``MAX_REPLAYS``. If ``exact`` is
     False, both counts cover only the first ``scanned`` rows.
@@ -144,7 +145,7 @@ class PreviewCount(Count):
 
     exhausted: int = 0
     scanned: int | None = None
-    first_id: int | None = None
+    first_rows: Sequence[int] = ()
 
 
 class _PartlyMovedError(Exception):
@@ -175,10 +176,12 @@ class FailureList(Generic[Letter, Id]):
     A row leaves the DEAD_LETTER status only through a replay (to PENDING) or a discard (to DISCARDED).
     """
 
-    _open_statuses: tuple[str, ...] = (Status.DEAD_LETTER, RETRYING)
+    _open_statuses: tuple[str, ...] = (Status.DEAD_LETTER,)
     """The statuses in which an operator can act on a row."""
     _move_order: Order = "oldest"
     """The order in which an action processes the rows that a filter selects."""
+    _audit_flag = ""
+    """A detail that this list's audit entries have set to True."""
 
     def __init__(self, database: Database, settings: Settings, schema: ListSchema, *, audit_prefix: str = "") -> None:
         self._db = database
@@ -193,6 +196,7 @@ class FailureList(Generic[Letter, Id]):
         self._is_listed = is_dead_letter if schema.listed is None else schema.listed
         self._index = schema.index
         self._audit_prefix = audit_prefix
+        self.jobs = JobStore(database)
 
     def page(
         self,
@@ -290,10 +294,9 @@ class FailureList(Generic[Letter, Id]):
         return [self._letter(rows[number], payload=False) for number in numbers if number in rows]
 
     def ids_of(self, numbers: Sequence[int]) -> list[Any]:
-        """Convert row numbers to IDs, oldest first, omitting unlisted rows."""
-        # Select the condition as a column instead of filtering on it, so that the database has to use the primary key.
-        chosen = select(self._id, self._is_listed.label("is_wanted")).order_by(self._t.c.id)
-        ids = [id for id, wanted in self._read_numbered(chosen, sorted(set(numbers))) if wanted]
+        """Convert row numbers to IDs, oldest first. Rows that have left the list are included."""
+        chosen = select(self._id).order_by(self._t.c.id)
+        ids = [id for (id,) in self._read_numbered(chosen, sorted(set(numbers)))]
         return [id if isinstance(id, int) else uuid.UUID(bytes=bytes(id)) for id in ids]
 
     def movable_among(self, numbers: Sequence[int], action: Action) -> list[int]:
@@ -371,7 +374,7 @@ class FailureList(Generic[Letter, Id]):
             exact=exact,
             exhausted=exhausted,
             scanned=None if exact else scanned,
-            first_id=first[0].id if first else None,
+            first_rows=[row.id for row in first],
         )
         return counted, [row.last_error or "" for row in first]
 
@@ -405,11 +408,6 @@ class FailureList(Generic[Letter, Id]):
 
     def _is_exhausted(self, action: Action) -> Any:
         return self._t.c.replays >= MAX_REPLAYS if action == "replay" else false()
-
-    def errors_of(self, ids: Sequence[Id]) -> list[str]:
-        """Return the last error of each row with one of these IDs."""
-        chosen = select(self._t.c.last_error).where(self._has_id(ids))
-        return [error or "" for (error,) in self._db.read("dead_letters", chosen)]
 
     def groups(self, wanted: DeadLetterFilter, *, limit: int, scan_limit: int | None = None) -> list[ErrorGroup]:
         """Return the largest error groups among the matches. ``scan_limit`` restricts the scan to the newest rows."""
@@ -474,12 +472,6 @@ class FailureList(Generic[Letter, Id]):
         location = self._location_column()
         return self._db.run("dead_letters", lambda each: describe_cause(each, self._t, number, location=location))
 
-    def cause_among(self, ids: Sequence[Id], cause: int) -> tuple[str, str] | None:
-        """Return a cause's exception type and source location, or None if none of these rows has the cause any more."""
-        has_cause = cause_id(self._t, self._location_column()) == cause
-        rows = self._db.read("dead_letters", select(self._t.c.id).where(self._has_id(ids), has_cause).limit(1))
-        return self.cause_of(rows[0].id) if rows else None
-
     def count_by_consumer(self) -> dict[str, int]:
         """Return the number of rows per consumer. The table must have a ``consumer`` column."""
         consumer = self._t.c.consumer
@@ -505,7 +497,7 @@ class FailureList(Generic[Letter, Id]):
 
     def _find_open(self, ids: Sequence[Id]) -> list[Any]:
         found: list[Any] = list(self.find(ids).values())
-        return [letter for letter in found if letter.status in self._open_statuses]
+        return [letter for letter in found if self._is_open(letter)]
 
     def _ids(self, letters: Sequence[Any]) -> list[Id]:
         return [getattr(letter, self._id.name) for letter in letters]
@@ -517,30 +509,32 @@ class FailureList(Generic[Letter, Id]):
         """Leave out the IDs that can't identify a row of this list."""
         return row_ids.row_numbers(ids) if self._id is self._t.c.id else row_ids.event_ids(ids)
 
-    def move(
-        self,
-        action: Action,
-        which: Sequence[Id] | DeadLetterFilter,
-        actor: str,
-        *,
-        limit: int | None = None,
-        tag: str | None = None,
-    ) -> Iterator[int]:
-        """Apply ``action`` to the events with these IDs, or to at most ``limit`` events that match a filter.
+    def new_job(self, action: Action, actor: str, **request: Any) -> Job:
+        """Create a job for ``move``. ``request`` has further fields of ``Job``."""
+        return Job(action=f"{self._audit_prefix}{action}", actor=actor, **request)
 
-        After each batch commits, yield the number of events that it moved.
+    def move(self, job: Job, which: Sequence[Id] | DeadLetterFilter, *, limit: int | None = None) -> Iterator[None]:
+        """Apply the job's action to the events with these IDs, or to at most ``limit`` events that match a filter.
+
+        After each batch commits, update ``job`` and yield.
         """
-        detail: dict[str, Any] = {} if tag is None else {"tag": tag}
-        if not isinstance(which, DeadLetterFilter):
-            for ids in self._batches(action, self._valid_ids(which)):
-                dead = self._skip_exhausted(action, self._find_open(ids))
-                yield self._move(action, ids, dead, actor, detail)
+        if isinstance(which, DeadLetterFilter):
+            yield from self._move_matching(job, which, sys.maxsize if limit is None else limit)
             return
-        detail["filter"] = which.given()
+        for ids in self._batches(job.verb, self._valid_ids(which)):
+            letters: list[Any] = list(self.find(ids).values())
+            missing = _unnamed(Skip.MISSING, len(set(ids)) - len(letters))
+            unchanged = [each for each in letters if self._is_open(each) and each.id not in job.changed]
+            movable = self._skip_exhausted(job.verb, unchanged)
+            self._move(job, ids, letters, movable, {}, job.seen_at, missing)
+            yield
+
+    def _move_matching(self, job: Job, wanted: DeadLetterFilter, left: int) -> Iterator[None]:
+        action = job.verb
+        detail = {"filter": wanted.given()}
         # Skip events that fail from now on. Otherwise replayed events that fail again would keep this loop running.
-        now = self._db.now()
-        which = freeze(which, now)
-        left = sys.maxsize if limit is None else limit
+        which = freeze(wanted, self._db.now())
+        unmatched = set(which.only_rows or ())
         position: ListCursor | None = None
         while left > 0:
             size = min(BATCH, left)
@@ -548,12 +542,22 @@ class FailureList(Generic[Letter, Id]):
             letters = self._skip_exhausted(action, page.letters)
             if which.only_rows is not None:
                 letters = [letter for letter in letters if letter.id in which.only_rows]
+                unmatched.difference_update(letter.id for letter in letters)
             if letters:
-                yield self._move(action, self._ids(letters), letters, actor, detail, now)
+                self._move(job, self._ids(letters), letters, letters, detail, which.failed_before)
+                yield
             if page.next is None:
-                return
+                break
             left -= len(letters)
             position = page.next
+        # Account for the letters that the operator has confirmed, but that no longer match.
+        if which.only_rows is None and job.remaining:
+            self._move(job, [], [], [], detail, None, _unnamed(Skip.UNMATCHED, job.remaining))
+            yield
+        for numbers in batched(sorted(unmatched) if job.remaining else [], BATCH):
+            gone: list[Any] = self.by_row_numbers(numbers)
+            self._move(job, self._ids(gone), gone, [], detail, None, _unnamed(Skip.MISSING, len(numbers) - len(gone)))
+            yield
 
     def out_of_order(self) -> FailureList[Letter, Id]:
         """Return this list, with a ``replay`` that consumers apply even after later events of the same channel."""
@@ -579,42 +583,103 @@ class FailureList(Generic[Letter, Id]):
 
     def _move(
         self,
-        action: Action,
+        job: Job,
         ids: Sequence[Id],
         letters: Sequence[Any],
-        actor: str,
+        movable: Sequence[Any],
         detail: Mapping[str, Any],
-        failed_before: Any = None,
-    ) -> int:
-        """Move one batch and write its audit entry, in one transaction."""
+        failed_before: datetime | None,
+        unnamed: Sequence[JobItem] = (),
+    ) -> None:
+        """Move one batch, and write its job items and its audit entry in the same transaction.
 
-        def work(connection: Connection, parts: Sequence[Sequence[Any]]) -> int:
+        ``letters`` are the selected rows. Those that aren't ``movable`` are skipped.
+        """
+        if job.is_recorded is None:
+            self.jobs.start(job)
+        letters = sorted(letters, key=lambda letter: letter.id)
+        causes = name_causes(self._db, self._t, [letter.id for letter in letters], location=self._location_column())
+
+        def work(connection: Connection, parts: Sequence[Sequence[Any]]) -> tuple[list[JobItem], int, str]:
             changed: list[Any] = []
+            skips: dict[int, Skip] = {}
             for part in filter(None, parts):
-                changed += self._change(connection, action, part, failed_before)
-            moved = len(changed)
+                changed += self._change(connection, job, part, failed_before, skips)
+            skipped = {letter.id for letter in letters}.difference(letter.id for letter in changed)
+            skips = self._explain_skips(connection, job.verb, skipped - skips.keys()) | skips
+            items = [self._item(job, letter, causes.get(letter.id, ""), skips.get(letter.id)) for letter in letters]
+            items += unnamed
             # Record the event IDs, because the event history looks up audit entries by them.
             event_ids = [letter.event_id for letter in changed if letter.event_id is not None]
             named: dict[str, list[Any]] = {"event_ids": list(ids)}
             if set(ids) != set(event_ids):
                 # The operator passed row numbers, or some of the requested events weren't moved. Record both lists.
                 named = {"event_ids": event_ids, "ids": list(ids)}
+            flag = {self._audit_flag: True} if self._audit_flag else {}
             write_audit(
-                connection, self._db.tables, actor=actor, action=f"{self._audit_prefix}{action}", affected=moved,
-                detail={**named, **detail},
+                connection, self._db.tables, actor=job.actor, action=job.action, affected=len(changed),
+                detail={**named, **detail, **flag, **audit_summary(job, items)},
             )  # fmt: skip
-            return moved
+            return items, len(changed), self.jobs.add_batch(connection, job, items, len(changed))
 
         try:
-            return self._db.run(action, lambda connection: work(connection, [letters]))
+            batch = self._db.run(job.verb, lambda connection: work(connection, [movable]))
         except _PartlyMovedError:
-            one_by_one = [[letter] for letter in sorted(letters, key=lambda letter: letter.id)]
-            return self._db.run(action, lambda connection: work(connection, one_by_one))
+            one_by_one = [[letter] for letter in sorted(movable, key=lambda letter: letter.id)]
+            batch = self._db.run(job.verb, lambda connection: work(connection, one_by_one))
+        job.add_batch(*batch)
+
+    def _item(self, job: Job, letter: Any, cause: str, skip: Skip | None) -> JobItem:
+        waits = skip is None and job.verb != "discard"
+        return JobItem(
+            outcome=Outcome.SKIPPED if skip else Outcome.WAITING if waits else Outcome.DISCARDED,
+            letter_id=letter.id,
+            event_id=letter.event_id,
+            channel=letter.channel,
+            consumer=getattr(letter, "consumer", ""),
+            event_type=letter.event_type or "",
+            cause=cause,
+            reason=skip,
+            waits_for=self._next_attempt(letter) if waits else None,
+        )
+
+    def _next_attempt(self, letter: Any) -> str:
+        """Name the attempt that follows if this letter is replayed or retried (see ``job_items``)."""
+        raise NotImplementedError
+
+    def _explain_skips(self, connection: Connection, action: Action, numbers: Collection[int]) -> dict[int, Skip]:
+        """Read the rows that an action has not changed again, to find out why."""
+        if not numbers:
+            return {}
+        letters = self._reread(connection, numbers)
+        reasons = {letter.id: self.why_closed(action, letter) or Skip.CHANGED for letter in letters}
+        return dict.fromkeys(numbers, Skip.MISSING) | reasons
+
+    def _reread(self, connection: Connection, numbers: Collection[int]) -> list[Any]:
+        chosen = select(*self._columns(payloads=False)).where(self._t.c.id.in_(sorted(numbers)))
+        return [self._letter(row, payload=False) for row in connection.execute(chosen)]
+
+    def why_closed(self, action: Action, letter: Any) -> Skip | None:
+        """Return why ``action`` can't apply to a letter in this state, or None if it can."""
+        if self._is_open(letter):
+            return Skip.EXHAUSTED if action == "replay" and letter.replays >= MAX_REPLAYS else None
+        if letter.status == Status.DISCARDED:
+            return Skip.DISCARDED
+        if letter.status == Status.DEAD_LETTER:
+            return Skip.DEAD
+        return Skip.REPLAYED if getattr(letter, "replays", 0) else Skip.FINISHED
+
+    def _is_open(self, letter: Any) -> bool:
+        return letter.status in self._open_statuses
 
     def _change(
-        self, connection: Connection, action: Action, letters: Sequence[Any], failed_before: Any
+        self, connection: Connection, job: Job, letters: Sequence[Any], failed_before: Any, skips: dict[int, Skip]
     ) -> Sequence[Any]:
-        """Apply the action and return the letters that changed. Raise ``_PartlyMovedError`` if only some did."""
+        """Apply the action and return the letters that changed. Raise ``_PartlyMovedError`` if only some did.
+
+        If a letter's row won't show why it was skipped, add the reason to ``skips``.
+        """
+        action = job.verb
         ids = sorted(letter.id for letter in letters)
         # Check the status again: another operator may have moved a row since it was read.
         moving = update_by_key(self._t).where(self._t.c.id.in_(ids), self._is_listed)
@@ -700,6 +765,10 @@ class FailureList(Generic[Letter, Id]):
                 raise ConfigurationError("these events have no error; filter them by channel, type or age")
             conditions.append(cause_id(self._t, self._location_column()) == wanted.cause)
         return conditions
+
+
+def _unnamed(reason: Skip, number: int) -> list[JobItem]:
+    return [JobItem(outcome=Outcome.SKIPPED, reason=reason, letters=number)] if number > 0 else []
 
 
 def _time_ago(wanted: DeadLetterFilter, seconds: float) -> Any:

@@ -13,9 +13,11 @@ from sqlalchemy import Connection, Row, case, func, select
 
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.database.job_items import outbox_replay
 from zzol_relay.base.database.tables import UNCLAIMED, Tables
 from zzol_relay.base.effective_settings.sql import on_dead_letter_in
-from zzol_relay.dead_letters.sql.failure_list import Action, FailureList, ListSchema
+from zzol_relay.dead_letters.job import Action, Job, Skip
+from zzol_relay.dead_letters.sql.failure_list import FailureList, ListSchema
 from zzol_relay.outbox.records import OutboxRecord
 from zzol_relay.outbox.sql.poller.predecessor_query import make_successors_due
 from zzol_relay.outbox.sql.writer import to_record
@@ -39,6 +41,9 @@ class OutboxDeadLetterStore(FailureList[OutboxRecord, uuid.UUID]):
         chosen = select(number).where(number.in_(numbers), self._is_listed).order_by(number).limit(limit)
         return [found for (found,) in self._db.read("dead_letters", chosen)]
 
+    def _next_attempt(self, letter: OutboxRecord) -> str:
+        return outbox_replay(letter.event_id.bytes, letter.replays + 1)
+
     def _letter(self, row: Row[Any], payload: bool) -> OutboxRecord:
         return to_record(row, payload=payload)
 
@@ -47,9 +52,9 @@ class OutboxDeadLetterStore(FailureList[OutboxRecord, uuid.UUID]):
         return values | {"retry_count": 0} if action == "replay" else values
 
     def _change(
-        self, connection: Connection, action: Action, letters: Sequence[Any], failed_before: Any
+        self, connection: Connection, job: Job, letters: Sequence[Any], failed_before: Any, skips: dict[int, Skip]
     ) -> Sequence[Any]:
-        moved = super()._change(connection, action, letters, failed_before)
+        moved = super()._change(connection, job, letters, failed_before, skips)
         if moved and on_dead_letter_in(connection, self._db, self._settings) == "block":
             make_successors_due(connection, self._t, [(letter.channel, letter.sequence) for letter in moved])
         return moved

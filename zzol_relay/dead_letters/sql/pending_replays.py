@@ -5,7 +5,7 @@ A consumer locks the row while handling a replay. Discarding skips locked rows, 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from sqlalchemy import Connection, select
@@ -14,10 +14,11 @@ from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
+from zzol_relay.base.database.job_items import Outcome, consumer_replay, end_waits, next_retry
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
+from zzol_relay.dead_letters.job import Action, Job, Skip
 from zzol_relay.dead_letters.sql.consumer_list import ConsumerDeadLetterStore
-from zzol_relay.dead_letters.sql.failure_list import Action
 
 
 class PendingReplayStore(ConsumerDeadLetterStore):
@@ -29,6 +30,7 @@ class PendingReplayStore(ConsumerDeadLetterStore):
 
     _open_statuses = (Status.PENDING,)
     _move_order = "newest"
+    _audit_flag = "pending"
 
     def __init__(self, database: Database, settings: Settings) -> None:
         super().__init__(database, settings)
@@ -37,30 +39,28 @@ class PendingReplayStore(ConsumerDeadLetterStore):
     def _batches(self, action: Action, ids: Sequence[int]) -> Iterable[Sequence[int]]:
         return super()._batches(action, sorted(ids, reverse=True))
 
-    def _move(
-        self,
-        action: Action,
-        ids: Sequence[int],
-        letters: Sequence[Any],
-        actor: str,
-        detail: Mapping[str, Any],
-        failed_before: Any = None,
-    ) -> int:
-        return super()._move(action, ids, letters, actor, {**detail, "pending": True}, failed_before)
-
     def _change(
-        self, connection: Connection, action: Action, letters: Sequence[Any], failed_before: Any
+        self, connection: Connection, job: Job, letters: Sequence[Any], failed_before: Any, skips: dict[int, Skip]
     ) -> Sequence[Any]:
         c = self._t.c
         # Keep the status out of the WHERE clause, so that the database locks rows by primary key, as consumers do.
         lock = select(c.id, c.status, c.replays).where(c.id.in_(self._ids(letters))).with_for_update(skip_locked=True)
-        replays = {row.id: row.replays for row in connection.execute(lock) if row.status == Status.PENDING}
+        free = connection.execute(lock).all()
+        skips.update(dict.fromkeys(set(self._ids(letters)).difference(row.id for row in free), Skip.RUNNING))
+        replays = {row.id: row.replays for row in free if row.status == Status.PENDING}
         # Another operator may have replayed a letter again since we read it.
         locked = [letter for letter in letters if replays.get(letter.id) == letter.replays]
-        connection.execute(update_by_key(self._t).where(c.id.in_(self._ids(locked))).values(self._values(action)))
+        connection.execute(update_by_key(self._t).where(c.id.in_(self._ids(locked))).values(self._values("discard")))
         for consumer in sorted({letter.consumer for letter in locked}):
             self._end_retries(connection, consumer, [letter for letter in locked if letter.consumer == consumer])
+        attempts = [consumer_replay(letter.id, letter.replays) for letter in locked]
+        attempts += [next_retry(letter.consumer, letter.event_id.bytes) for letter in locked if letter.event_id]
+        end_waits(connection, self._db.tables, attempts, Outcome.DISCARDED, other_actor=job.actor[:128])
         return locked
+
+    def why_closed(self, action: Action, letter: Any) -> Skip | None:
+        reason = super().why_closed(action, letter)
+        return Skip.FINISHED if reason is Skip.REPLAYED else reason
 
     def _end_retries(self, connection: Connection, consumer: str, letters: Sequence[ConsumerDeadLetter]) -> None:
         """Mark the events as discarded in the inbox, as ``retries discard`` does.

@@ -7,7 +7,8 @@ newer release, or for an outage or a pause to end.
 from __future__ import annotations
 
 import uuid
-from collections.abc import Sequence
+import zlib
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -21,13 +22,16 @@ from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.failed_attempts import (
     RETRYING,
     is_retrying,
+    is_running,
     outcome_columns,
     waits_for_release_or_outage,
 )
+from zzol_relay.base.database.job_items import Outcome, consumer_replay, end_waits, next_retry, outbox_replay
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 from zzol_relay.base.effective_settings.sql import on_dead_letter_in
 from zzol_relay.dead_letters.filters import DeadLetterFilter
-from zzol_relay.dead_letters.sql.failure_list import Action, FailureList, ListSchema
+from zzol_relay.dead_letters.job import Action, Job, Skip
+from zzol_relay.dead_letters.sql.failure_list import FailureList, ListSchema
 from zzol_relay.operations.results import Retry
 from zzol_relay.outbox.ordering import predecessor_done
 from zzol_relay.outbox.sql.poller.predecessor_query import make_successors_due, read_predecessors
@@ -35,6 +39,8 @@ from zzol_relay.outbox.sql.poller.predecessor_query import make_successors_due, 
 
 class RetryStore(FailureList[Retry, int]):
     """Queries and actions on the list of retries. Sorted by consumer."""
+
+    _open_statuses = (RETRYING,)
 
     def __init__(self, database: Database, settings: Settings) -> None:
         t = database.tables.failure
@@ -72,6 +78,10 @@ class RetryStore(FailureList[Retry, int]):
         chosen = self._listed(wanted, "oldest", None).where(*self._matching(wanted), *self._movable(action))
         return frozenset(row.id for row in self._db.read("failures", chosen.limit(limit)))
 
+    def with_other_cause(self, seen: Mapping[int, int]) -> frozenset[int]:
+        """Return the retries whose ``cause_code`` is no longer the given one. Another failure alone changes nothing."""
+        return frozenset(each.id for each in self.by_row_numbers(list(seen)) if cause_code(each) != seen[each.id])
+
     def _movable(self, action: Action) -> list[ColumnElement[bool]]:
         if action != "discard":
             return []
@@ -94,31 +104,91 @@ class RetryStore(FailureList[Retry, int]):
         same = (dead.consumer == c.consumer, dead.channel == c.channel, dead.event_id == c.event_id)
         waits = exists().where(*same, dead.status.in_((Status.DEAD_LETTER.value, Status.PENDING.value)))
         is_open = case((c.status == RETRYING, True), else_=waits.correlate(self._t)).label("is_open")
-        return [*c, status.label("outbox_status"), outcome.label("outcome"), is_open]
+        running = is_running(self._db.tables).label("is_running")
+        return [*c, status.label("outbox_status"), outcome.label("outcome"), is_open, running]
 
     def _letter(self, row: Row[Any], payload: bool) -> Retry:
         fields = {name: getattr(row, name) for name in Retry.__slots__}
         fields["event_id"] = uuid.UUID(bytes=bytes(row.event_id))
         fields["attempt_times"] = tuple(map(datetime.fromisoformat, row.attempt_times.split()))
         fields["status"] = _status(row)
+        is_claimed = not row.consumer and row.outbox_status == Status.IN_PROGRESS
+        fields["is_running"] = fields["status"] == RETRYING and bool(row.is_running or is_claimed)
         return Retry(**fields)
 
+    def why_closed(self, action: Action, letter: Retry) -> Skip | None:
+        return Skip.RUNNING if letter.is_running else super().why_closed(action, letter)
+
+    def _next_attempt(self, letter: Retry) -> str:
+        return next_retry(letter.consumer, letter.event_id.bytes)
+
     def _change(
-        self, connection: Connection, action: Action, letters: Sequence[Retry], failed_before: Any
+        self, connection: Connection, job: Job, letters: Sequence[Retry], failed_before: Any, skips: dict[int, Skip]
     ) -> Sequence[Any]:
+        tables = self._db.tables
+        action = job.verb
         letters = sorted(letters, key=lambda each: (each.channel, each.sequence or 0))
-        of_outbox = [each for each in letters if not each.consumer and self._change_outbox(connection, action, each)]
-        make_successors_due(connection, self._db.tables.outbox, [(each.channel, each.sequence) for each in of_outbox])
-        of_consumers = [each for each in letters if each.consumer]
+        of_outbox = [
+            each for each in letters if not each.consumer and self._change_outbox(connection, action, each, skips)
+        ]
+        make_successors_due(connection, tables.outbox, [(each.channel, each.sequence) for each in of_outbox])
+        of_consumers, replays = self._lock_idle(connection, action, [each for each in letters if each.consumer], skips)
         if action == "discard":
             of_consumers = [each for each in of_consumers if self._discard_in_inbox(connection, each)]
-        # Consumers read next_at after each audited action. Reset it for discards too, so that the consumer wakes up and
-        # skips the event.
-        ids = sorted(each.id for each in (*of_outbox, *of_consumers))
+        changed = [*of_outbox, *of_consumers]
+        # Consumers reread next_at after an operator's action. Reset it for discards too, so that the consumer wakes up
+        # and skips the event.
+        ids = sorted(each.id for each in changed)
         connection.execute(update_by_key(self._t).where(self._t.c.id.in_(ids)).values(next_at=utc_now()))
-        return [*of_outbox, *of_consumers]
+        if action == "discard":
+            attempts = [self._next_attempt(each) for each in changed]
+            attempts += [replays[each.id] for each in of_consumers if each.id in replays]
+            attempts += self._outbox_replays(connection, of_outbox)
+            end_waits(connection, tables, attempts, Outcome.DISCARDED, other_actor=job.actor[:128])
+        return changed
 
-    def _change_outbox(self, connection: Connection, action: Action, retry: Retry) -> bool:
+    def _lock_idle(
+        self, connection: Connection, action: Action, retries: Sequence[Retry], skips: dict[int, Skip]
+    ) -> tuple[list[Retry], dict[int, str]]:
+        """Keep consumers from starting these retries until the commit, and return those that aren't running already.
+
+        For the retries that are postponed replays, also return the name of the replay.
+        """
+        if not retries:
+            return [], {}
+        ids = sorted(each.id for each in retries)
+        # This locks the rows, which a consumer has to write to mark its attempt.
+        connection.execute(update_by_key(self._t).where(self._t.c.id.in_(ids)).values(next_at=self._t.c.next_at))
+        now = {each.id: each for each in self._reread(connection, ids)}
+        skips.update({id: reason for id, each in now.items() if (reason := self.why_closed(action, each))})
+
+        # A running replay has no mark, but holds the lock on its dead letter.
+        d = self._db.tables.inbox_dead_letter.c
+        numbers = {(each.consumer, each.event_id.bytes): each.id for each in retries}
+        letters = select(d.id, d.consumer, d.event_id, d.status, d.replays)
+        letters = letters.where(d.event_id.in_([event_id for _, event_id in numbers]))
+        pending = {
+            numbers[row.consumer, bytes(row.event_id)]: row
+            for row in connection.execute(letters)
+            if row.status == Status.PENDING and (row.consumer, bytes(row.event_id)) in numbers
+        }
+        if pending:
+            lock = select(d.id, d.status).where(d.id.in_([row.id for row in pending.values()]))
+            free = {row.id: row.status for row in connection.execute(lock.with_for_update(skip_locked=True))}
+            for id, row in pending.items():
+                if free.get(row.id) != Status.PENDING:
+                    skips.setdefault(id, Skip.FINISHED if row.id in free else Skip.RUNNING)
+        idle = [each for each in retries if each.id in now and each.id not in skips]
+        return idle, {id: consumer_replay(row.id, row.replays) for id, row in pending.items()}
+
+    def _outbox_replays(self, connection: Connection, retries: Sequence[Retry]) -> list[str]:
+        if not retries:
+            return []
+        c = self._db.tables.outbox.c
+        chosen = select(c.event_id, c.replays).where(c.event_id.in_([each.event_id.bytes for each in retries]))
+        return [outbox_replay(bytes(event_id), replays) for event_id, replays in connection.execute(chosen) if replays]
+
+    def _change_outbox(self, connection: Connection, action: Action, retry: Retry, skips: dict[int, Skip]) -> bool:
         """Retry or discard an outbox row.
 
         Return False if a poller has claimed the row or finished with it, or if it can't be discarded yet.
@@ -132,6 +202,7 @@ class RetryStore(FailureList[Retry, int]):
             has_dead_letter = any(each.status == Status.DEAD_LETTER for each in before)
             policy = on_dead_letter_in(connection, self._db, self._settings) if has_dead_letter else "skip"
             if not all(predecessor_done(each.status, policy) for each in before):
+                skips[retry.id] = Skip.BLOCKED
                 return False
         waiting = (t.c.event_id == retry.event_id.bytes, t.c.status == Status.PENDING.value, t.c.retry_count > 0)
         status = Status.DISCARDED if action == "discard" else Status.PENDING
@@ -150,6 +221,11 @@ class RetryStore(FailureList[Retry, int]):
             earlier = (t.c.outcome.in_(("stale", "dead", "declined")), t.c.processed_at < retry.last_at)
             return connection.execute(update(t).filter_by(**key).where(*earlier).values(discarded)).rowcount == 1
         return True
+
+
+def cause_code(retry: Retry) -> int:
+    """Return a checksum of the type and location of a retry's last error."""
+    return zlib.crc32(f"{retry.last_error.partition(': ')[0]} {retry.location}".encode(errors="replace"))
 
 
 def _status(row: Row[Any]) -> str:

@@ -14,7 +14,8 @@ from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.errors import ConfigurationError, DeadLetterError
 from zzol_relay.dead_letters.filters import DeadLetterFilter
-from zzol_relay.dead_letters.sql.failure_list import Action, FailureList, ListCursor, ListSchema
+from zzol_relay.dead_letters.job import Action
+from zzol_relay.dead_letters.sql.failure_list import FailureList, ListCursor, ListSchema
 from zzol_relay.operations.results import UndoneEvent
 
 UNDONE = "UNDONE"

@@ -23,6 +23,7 @@ from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, utc_now
 from zzol_relay.base.database.failed_attempts import FailedAttempt, record_attempts
+from zzol_relay.base.database.job_items import Outcome, end_waits, outbox_replay
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import UNCLAIMED
 from zzol_relay.base.events.event import Event
@@ -111,11 +112,14 @@ class ClaimStore:
         expected_status: Status,
         entries: Sequence[tuple[int, str]],
         events: Mapping[int, uuid.UUID] | None = None,
+        *,
+        attempts: Mapping[int, Sequence[str]] | None = None,
     ) -> frozenset[int]:
         """Mark rows as PUBLISHED, given ``entries`` of the form (row ID, stream entry ID).
 
         ``expected_status`` is IN_PROGRESS for claimed rows, or PENDING for rows that this process published right after
-        the commit. PENDING rows also require ``events``, which maps row IDs to event IDs.
+        the commit. PENDING rows also require ``events``, which maps row IDs to event IDs. ``attempts`` has the
+        ``SentRow.attempts`` of the rows that were retried or replayed.
         """
         # To avoid deadlocks, update the rows in ID order, as all other writers do.
         by_id = dict(sorted(entries))
@@ -155,7 +159,14 @@ class ClaimStore:
             )
             return connection.exec_driver_sql(text, parameters).rowcount
 
-        return self._change("settle", list(by_id), mark)
+        def mark_for_jobs(connection: Connection, ids: Sequence[int]) -> int:
+            marked = mark(connection, ids)
+            if attempts and marked == len(ids):
+                names = [name for id_ in ids for name in attempts.get(id_, ())]
+                end_waits(connection, self._db.tables, names, Outcome.SUCCEEDED)
+            return marked
+
+        return self._change("settle", list(by_id), mark_for_jobs)
 
     def release(
         self,
@@ -206,6 +217,7 @@ class ClaimStore:
 
         def write(connection: Connection) -> frozenset[int]:
             attempts = {}
+            replays = []
             for failure in sorted(failures, key=lambda failure: failure.row.id):
                 row = failure.row
                 delay = failure.retry_in
@@ -214,7 +226,10 @@ class ClaimStore:
                 if connection.execute(ours.values(values)).rowcount == 1:
                     event = (row.event_id.bytes, row.stream_key, *row.position, row.event.type)
                     attempts[row.id] = FailedAttempt(*event, ErrorReport(failure.error), delay)
+                    if row.replays and delay is None:
+                        replays.append(outbox_replay(row.event_id.bytes, row.replays))
             record_attempts(connection, self._db.tables, "", list(attempts.values()))
+            end_waits(connection, self._db.tables, replays, Outcome.FAILED)
             return frozenset(attempts)
 
         return self._db.run("fail", write) if failures else frozenset()
@@ -245,6 +260,7 @@ class ClaimStore:
             locked = chosen.limit(self._settings.batch_rows).with_for_update(skip_locked=True)
             rows = connection.execute(locked).all()
             failed = []
+            replays = []
             for attempts in {row.retry_count + 1 for row in rows}:
                 these = t.c.id.in_([row.id for row in rows if row.retry_count + 1 == attempts])
                 is_dead = is_last_attempt(attempts, self._settings.max_attempts)
@@ -264,7 +280,10 @@ class ClaimStore:
                         is_replay=event.replays > 0,
                     )
                     failed.append(attempt)
+                    if event.replays and is_dead:
+                        replays.append(outbox_replay(bytes(event.event_id), event.replays))
             record_attempts(connection, self._db.tables, "", failed)
+            end_waits(connection, self._db.tables, replays, Outcome.FAILED)
             return failed
 
         failed = self._db.run("recover", work)

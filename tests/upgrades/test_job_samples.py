@@ -1,0 +1,46 @@
+"""Samples of stored jobs. Never edit a sample: users' databases contain such rows."""
+
+import pytest
+
+from tests.support.consumers import FAST, ORDERS, add_replays
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.outbox import execute
+from tests.support.waiting import wait_until
+from zzol_relay import migrate
+from zzol_relay.app.internals import process_of
+from zzol_relay.dead_letters.sql.job_results import JobResults
+from zzol_relay.dead_letters.sql.jobs import JobStore
+
+pytestmark = [pytest.mark.upgrades, ON_ONE_DATABASE]
+
+JOB = """
+    INSERT INTO zzol_relay_job (id, action, actor, expected, moved, state, error, stop_requested_by, started_at,
+        active_at)
+    VALUES ('5f0c1e9a7b3d2c485f0c1e9a', 'consumer-replay', 'ann (dashboard)', 9, 8, 'done', '', '', NOW(), NOW())
+"""
+ITEMS = """
+    INSERT INTO zzol_relay_job_item (job_id, position, letters, letter_id, event_id, channel, consumer, event_type,
+        cause, outcome, reason, other_actor, waits_for, created_at)
+    VALUES ('5f0c1e9a7b3d2c485f0c1e9a', 0, 1, 17, x'5edf712db35bc1006ade88a556354da3', 'orders:A', 'billing', 'paid',
+            'KeyError at app.py:21 in pay', 'waiting', '', '', 'letter 17 1', '2027-01-05 06:00:00'),
+        ('5f0c1e9a7b3d2c485f0c1e9a', 1, 1, 18, NULL, 'orders:B', 'billing', '', '', 'skipped', 'replayed', 'bob', NULL,
+            '2027-01-05 06:00:00'),
+        ('5f0c1e9a7b3d2c485f0c1e9a', 1000, 7, NULL, NULL, NULL, 'billing', 'paid', 'KeyError', 'failed', '', '', NULL,
+            '2027-01-05 06:00:00')
+"""
+
+
+def test_a_stored_job_is_read_and_gets_its_last_outcome(engine, make_relay):
+    migrate(engine)
+    add_replays(engine, [("A", 1)])
+    for statement in ("UPDATE zzol_inbox_dead_letter SET id = 17, replays = 1", JOB, ITEMS):
+        execute(engine, statement)
+    relay = make_relay(engine, [ORDERS], start=False, **FAST)
+    relay.consumer("billing", stream="orders")(lambda session, event: None)
+    results = JobResults(process_of(relay).database)
+    job = JobStore(process_of(relay).database).get("5f0c1e9a7b3d2c485f0c1e9a")
+    assert job is not None
+    assert results.totals(job) == {"waiting": 1, "skipped": 1, "failed": 7}
+    assert [item.explanation for item in results.items(job, None, limit=9)] == ["", "already replayed by bob"]
+    relay.start()
+    wait_until(lambda: results.totals(job) == {"succeeded": 1, "skipped": 1, "failed": 7})

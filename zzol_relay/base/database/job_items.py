@@ -1,0 +1,84 @@
+"""Store the outcome of an attempt that an operator has asked for.
+
+A *job* is one replay, retry or discard. It has a row in ``relay_job_item`` for each letter. While that row is waiting,
+its ``waits_for`` column names an attempt. The transaction that stores the result of this attempt calls ``end_waits``,
+so it needs to know nothing about jobs, and writes no row that another attempt writes too.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+
+from sqlalchemy import ColumnElement, Connection
+from sqlalchemy.exc import DBAPIError
+
+from zzol_relay.base.batches import batched
+from zzol_relay.base.database.by_key import MAX_KEYS, update_by_key
+from zzol_relay.base.database.connections.errors import is_denied
+from zzol_relay.base.database.tables import Tables
+
+
+class Outcome(enum.StrEnum):
+    """What became of a letter in a job. Every outcome except ``WAITING`` is final."""
+
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"
+    WAITING = "waiting"
+    REJECTED = "rejected"
+    DISCARDED = "discarded"
+    COMPENSATED = "compensated"
+    DECLINED = "declined"
+    SKIPPED = "skipped"
+    UNKNOWN = "unknown"
+    """The attempt is over, but its process stored no outcome, for example because it runs release 1.11."""
+
+    @property
+    def label(self) -> str:
+        return {"failed": "failed again", "waiting": "still waiting"}.get(self.value, self.value)
+
+
+OF_INBOX_OUTCOME = {
+    "applied": Outcome.SUCCEEDED,
+    "dead": Outcome.FAILED,
+    "rejected": Outcome.REJECTED,
+    "discarded": Outcome.DISCARDED,
+    "compensated": Outcome.COMPENSATED,
+    "declined": Outcome.DECLINED,
+    "stale": Outcome.DECLINED,
+}
+
+
+def consumer_replay(letter_id: int, replays: int) -> str:
+    """Name the replay of a consumer dead letter. ``replays`` includes this one."""
+    return f"letter {letter_id} {replays}"
+
+
+def outbox_replay(event_id: bytes, replays: int) -> str:
+    return f"event {event_id.hex()} {replays}"
+
+
+def next_retry(consumer: str, event_id: bytes) -> str:
+    """Name an event's next attempt. ``consumer`` is '' for the outbox."""
+    return f"retry {event_id.hex()} {consumer or '-'}"
+
+
+def end_waits(
+    connection: Connection,
+    tables: Tables,
+    attempts: Sequence[str],
+    outcome: Outcome,
+    *conditions: ColumnElement[bool],
+    other_actor: str = "",
+) -> None:
+    """Give the items that wait for these attempts their final outcome, in the caller's transaction."""
+    t = tables.job_item
+    values = {"outcome": outcome.value, "waits_for": None} | ({"other_actor": other_actor} if other_actor else {})
+    try:
+        for some in batched(attempts, MAX_KEYS):
+            waiting = update_by_key(t, f"ix_{t.name}_waiting").where(t.c.waits_for.in_(some), *conditions)
+            connection.execute(waiting.values(values))
+    except DBAPIError as error:
+        # The grants of release 1.11 don't cover this table. The job's result then names the missing grant.
+        if not is_denied(error):
+            raise

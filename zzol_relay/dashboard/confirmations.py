@@ -1,0 +1,295 @@
+"""Confirm and start a replay, retry or discard.
+
+An action applies to the selected rows, to the results of a payload search, or to all rows that match a filter. The
+confirmation page changes nothing, so it is an ordinary URL that Back can return to. Its form records what the operator
+saw: the time, the number of rows, and where possible the rows themselves. It also chooses the job's ID, so sending it
+twice leads to the same job.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import uuid
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from typing import Any, cast
+from urllib.parse import urlsplit
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import RedirectResponse, Response
+from starlette.routing import Route
+
+from zzol_relay.dashboard.auth import Viewer
+from zzol_relay.dashboard.failure_lists import (
+    CONSUMERS,
+    EVENTS,
+    NOUNS,
+    RETRIES,
+    RETRY_ACTIONS,
+    SEARCH_SECONDS,
+    UNDONE,
+    ListPages,
+    Query,
+    letters_of,
+)
+from zzol_relay.dashboard.forms import Form
+from zzol_relay.dashboard.jobs import Busy
+from zzol_relay.dashboard.login import local_path
+from zzol_relay.dashboard.messages import fold
+from zzol_relay.dashboard.pages import Site, root
+from zzol_relay.dashboard.searches import EXPIRED, search_text
+from zzol_relay.dead_letters.api import run_job
+from zzol_relay.dead_letters.filters import DeadLetterFilter
+from zzol_relay.dead_letters.job import Action, Job, Skip, is_job_id, new_job_id
+from zzol_relay.dead_letters.sql.error_groups import FIRST_KEYLESS_ID
+from zzol_relay.dead_letters.sql.failure_list import PreviewCount, freeze
+from zzol_relay.operations.compared_settings import consumers_that_apply_replays
+from zzol_relay.operations.diagnosis import is_silent
+from zzol_relay.operations.diagnosis.disagreements import deployment_settings
+from zzol_relay.operations.formatting import parse_number, parse_time
+from zzol_relay.operations.sql.retries import cause_code
+
+_MAX_COUNTED_ROWS = 100_000
+"""The preview stops counting after this many dead letters, if many of them match."""
+_MAX_SLOWLY_COUNTED_ROWS = 25_000
+"""A lower counting limit for slower filters: by cause, or by an error group that ignores keys."""
+_MAX_READ_ROWS = 5_000
+"""The maximum number of events whose errors a preview lists."""
+_MAX_SELECTED_ROWS = 500
+_MAX_PINNED_RETRIES = 10_000
+"""A confirmation form names up to this many retries by row number. More could exceed the size limit for forms."""
+_MAX_NAMED_LETTERS = 5
+
+
+@dataclasses.dataclass(slots=True)
+class _Preview:
+    """What an action would cover. ``fields`` pins that selection in the confirmation form."""
+
+    counted: PreviewCount
+    which: Sequence[Any] | DeadLetterFilter
+    errors: Sequence[str]
+    fields: list[tuple[str, Any]]
+    named: Sequence[Any] = ()
+    """The letters that the page names."""
+    skips: Counter[Skip] = dataclasses.field(default_factory=Counter)
+    spared: int = 0
+    """The number of retries that only a selection can discard."""
+
+
+class Confirmations:
+    """The confirmation page of one list, and the action behind it."""
+
+    def __init__(self, site: Site, kind: str) -> None:
+        self._site = site
+        self._kind = kind
+
+    @property
+    def _store(self) -> Any:
+        return letters_of(self._site, self._kind).store
+
+    async def preview(self, request: Request, viewer: Viewer) -> Response:
+        """Show which rows the action affects, their errors, and what will happen to them."""
+        if viewer.role != "admin":
+            raise HTTPException(403, "You have read-only access, so you cannot change anything.")
+        site = self._site
+        values = request.query_params
+        action, scope = self._parse_do(values.get("do", ""))
+        query = Query(values)
+        text = search_text(request) if scope == "found" else ""
+        now = await site.fetch(self._store.now)
+        if scope == "selected":
+            preview = await site.fetch(self._preview_selected, action, self._parse_ids(values.getlist("id")))
+        elif scope == "matching":
+            _refuse_search(values)
+            preview = await site.fetch(self._preview_matching, action, query, now, values.get("count") == "all")
+        elif text:
+            preview = await site.fetch(self._preview_found, action, text, values)
+        else:
+            raise HTTPException(410, EXPIRED)
+        cause = None
+        if "cause" in query.given and preview.counted.first_rows:
+            cause = await site.fetch(self._store.cause_of, preview.counted.first_rows[0])
+        sample = await site.live.latest()
+        settings = deployment_settings(sample, site.settings)
+        running = [each for each in sample.instances if not is_silent(each, settings)]
+        overtaken = 0
+        if self._kind == CONSUMERS and action == "replay":
+            applying = consumers_that_apply_replays(each.heartbeat for each in running)
+            overtaken = await site.fetch(
+                self._store.count_overtaken, preview.which, except_for=applying, scan_limit=preview.counted.scanned
+            )
+        back = self._page_before(request, query)
+        fields = [("do", values["do"]), ("job", new_job_id()), ("expected", preview.counted.number)]
+        fields += [("at", now.isoformat()), *query.given.items(), *preview.fields]
+        return site.render(
+            request, "preview.html", viewer, path=self._kind, noun=NOUNS[self._kind], action=action, scope=scope,
+            query=query, text=text, preview=preview, counted=preview.counted, messages=fold(preview.errors),
+            cause=cause, overtaken=overtaken, fields=fields, back=back,
+            count_all=query.to_query_string(do=values["do"], count="all", back=back),
+            worker=any("worker" in each.role and each.redis_standing != "retired" for each in running),
+            redis=sample.redis_error is None, policy=settings.on_dead_letter, retention=settings.retention,
+            inbox_retention=settings.inbox_retention,
+        )  # fmt: skip
+
+    async def act(self, request: Request, viewer: Viewer, form: Form) -> Response:
+        site = self._site
+        letters = letters_of(site, self._kind)
+        action, scope = self._parse_do(form.get("do"))
+        job = self._store.new_job(action, f"{viewer.name} (dashboard)", id=form.get("job") or new_job_id())
+        if not is_job_id(job.id):
+            raise HTTPException(400, "The job's ID is invalid.")
+        if form.get("at") or (self._kind == RETRIES and scope == "matching"):
+            job.seen_at = parse_time(form.get("at")).replace(tzinfo=None)
+        which = await site.fetch(self._confirmed, job, scope, form)
+        # Limit the action to the previewed count, because the operator hasn't confirmed newer dead letters.
+        job.expected = parse_number(form.get("expected")) if isinstance(which, DeadLetterFilter) else len(which)
+        if not job.expected or job.expected >= 2**31:
+            raise HTTPException(400, "No events are selected.")
+        out_of_order = self._kind == CONSUMERS and action == "replay" and bool(form.get("out_of_order"))
+
+        def work() -> None:
+            try:
+                run_job(letters, job, which, limit=job.expected, out_of_order=out_of_order)
+            finally:
+                site.live.expire()
+
+        try:
+            await site.fetch(site.jobs.start, self._store.jobs, job, work)
+        except Busy as busy:
+            return site.render(request, "busy.html", viewer, status=409, id=busy.id)
+        return RedirectResponse(f"{root(request)}/jobs/{job.id}", 303)
+
+    def _preview_selected(self, action: Action, ids: Sequence[Any]) -> _Preview:
+        found = self._store.find(ids)
+        reasons = {id: self._store.why_closed(action, found[id]) if id in found else Skip.MISSING for id in ids}
+        movable = [id for id in ids if reasons[id] is None]
+        letters = [found[id] for id in movable]
+        fields: list[tuple[str, Any]] = [("id", id) for id in movable]
+        if self._kind == RETRIES:
+            fields.append(("causes", _join([cause_code(each) for each in letters])))
+        return _Preview(
+            counted=PreviewCount(len(movable), exact=True),
+            which=movable,
+            errors=self._errors(letters),
+            fields=fields,
+            named=(letters or list(found.values()))[:_MAX_NAMED_LETTERS],
+            skips=Counter(filter(None, reasons.values())),
+        )
+
+    def _preview_found(self, action: Action, text: str, values: Mapping[str, str]) -> _Preview:
+        store = self._store
+        numbers = ListPages(self._site, self._kind).search_payloads(text, values).numbers
+        movable = store.movable_among(numbers, action)
+        spared = len(numbers) - len(movable)
+        exhausted = store.find(store.exhausted(store.ids_of(movable))) if action == "replay" else {}
+        movable = sorted(set(movable).difference(letter.id for letter in exhausted.values()))
+        letters = store.by_row_numbers(movable[:_MAX_READ_ROWS])
+        return _Preview(
+            counted=PreviewCount(len(movable), exact=True, first_rows=movable),
+            which=store.ids_of(movable),
+            errors=self._errors(letters),
+            fields=[("rows", _join(movable))],
+            named=letters[:_MAX_NAMED_LETTERS],
+            skips=+Counter({Skip.EXHAUSTED: len(exhausted)}),
+            spared=spared,
+        )
+
+    def _preview_matching(self, action: Action, query: Query, now: datetime, counts_all: bool) -> _Preview:
+        store = self._store
+        wanted = freeze(query.filter(), now)
+        if self._kind == UNDONE:
+            return _Preview(PreviewCount(store.count(wanted).number, exact=True), wanted, errors=[], fields=[])
+        scan_limit = None if counts_all else self._count_limit(query)
+        seconds = math.inf if scan_limit is None else SEARCH_SECONDS
+        counted, errors = store.preview(
+            action, wanted, max_errors=_MAX_READ_ROWS, scan_limit=scan_limit, seconds=seconds
+        )
+        preview = _Preview(counted, wanted, errors, fields=[], skips=+Counter({Skip.EXHAUSTED: counted.exhausted}))
+        if len(counted.first_rows) == counted.number:
+            preview.fields.append(("rows", _join(counted.first_rows)))
+        elif self._kind == RETRIES and counted.number <= _MAX_PINNED_RETRIES:
+            preview.fields.append(("rows", _join(store.movable_rows(action, wanted, limit=counted.number))))
+        if counted.number <= _MAX_NAMED_LETTERS:
+            preview.named = store.by_row_numbers(counted.first_rows)
+        if self._kind == RETRIES and action == "discard":
+            preview.spared = store.count_spared(wanted, scan_limit=counted.scanned)
+        return preview
+
+    def _confirmed(self, job: Job, scope: str, form: Form) -> Sequence[Any] | DeadLetterFilter:
+        """Return what the confirmation form selects. Add the retries that have changed since to ``job``."""
+        store = self._store
+        rows = _parse_numbers(form.get("rows"))
+        if scope == "selected":
+            ids = self._parse_ids(form.all("id"))
+            if self._kind == RETRIES:
+                job.changed = store.with_other_cause(dict(zip(ids, _parse_numbers(form.get("causes")), strict=False)))
+            return ids
+        if scope == "found":
+            job.changed = frozenset(rows).difference(store.movable_among(rows, job.verb))
+            return list(store.ids_of(rows))
+        _refuse_search(form)
+        wanted = Query({name: form.get(name) for name in Query.NAMES}).filter()
+        if job.seen_at is None:
+            return wanted
+        return dataclasses.replace(freeze(wanted, job.seen_at), only_rows=frozenset(rows) if form.all("rows") else None)
+
+    def _errors(self, letters: Sequence[Any]) -> list[str]:
+        return [] if self._kind == UNDONE else [each.last_error or "" for each in letters]
+
+    def _count_limit(self, query: Query) -> int | None:
+        """Return the preview's default scan limit, or None if an index makes a full count cheap."""
+        is_indexed = self._kind != RETRIES and query.given.keys() <= {"consumer"}
+        if is_indexed:
+            return None
+        is_slow = "cause" in query.given or (query.filter().group or 0) >= FIRST_KEYLESS_ID
+        return _MAX_SLOWLY_COUNTED_ROWS if is_slow else _MAX_COUNTED_ROWS
+
+    def _page_before(self, request: Request, query: Query) -> str:
+        """Return the path that Cancel leads to: the page that the operator came from, or else the filtered list."""
+        source = urlsplit(request.query_params.get("back") or request.headers.get("referer", ""))
+        path = source.path if "back" in request.query_params else source.path.removeprefix(root(request))
+        if path.startswith((f"/{self._kind}", "/events/")) and not path.endswith("/preview"):
+            return local_path(f"{path}?{source.query}" if source.query else path)
+        return f"/{self._kind}?{query.to_query_string(search=request.query_params.get('search'))}"
+
+    def _parse_do(self, do: str) -> tuple[Action, str]:
+        name, _, scope = do.partition("-")
+        if name not in (RETRY_ACTIONS[self._kind], "discard") or scope not in ("selected", "matching", "found"):
+            raise HTTPException(400, "This form asks for an unknown action.")
+        return cast(Action, name), scope
+
+    def _parse_ids(self, texts: Sequence[str]) -> list[Any]:
+        if len(texts) > _MAX_SELECTED_ROWS:
+            raise HTTPException(400, f"You can select up to {_MAX_SELECTED_ROWS} events. For more, use a filter.")
+        try:
+            return list(dict.fromkeys(uuid.UUID(text) if self._kind == EVENTS else int(text) for text in texts))
+        except ValueError:
+            raise HTTPException(400, "One of the IDs is invalid.") from None
+
+
+def confirmation_routes(site: Site) -> list[Route]:
+    routes = []
+    for kind in NOUNS:
+        pages = Confirmations(site, kind)
+        routes.append(Route(f"/{kind}/preview", site.page(pages.preview)))
+        routes.append(Route(f"/{kind}/act", site.action(pages.act), methods=["POST"]))
+    return routes
+
+
+def _refuse_search(values: Mapping[str, str] | Form) -> None:
+    if values.get("payload") or values.get("search"):
+        raise HTTPException(400, "Search for the payload text first, then act on the results.")
+
+
+def _join(numbers: Any) -> str:
+    return " ".join(map(str, numbers))
+
+
+def _parse_numbers(text: str) -> list[int]:
+    numbers = [parse_number(each) for each in text.split()]
+    if None in numbers:
+        raise HTTPException(400, "One of the IDs is invalid.")
+    return [number for number in numbers if number is not None]

@@ -1,0 +1,134 @@
+"""Store jobs and their items. ``job_results`` reads the items."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from typing import Any
+
+from sqlalchemy import Connection, Row, select, update
+from sqlalchemy.exc import DBAPIError, IntegrityError, SQLAlchemyError
+
+from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.database.connections.errors import is_denied
+from zzol_relay.base.database.dialect import utc_now
+from zzol_relay.base.database.job_items import Outcome
+from zzol_relay.base.errors import SchemaError
+from zzol_relay.base.log import get_logger
+from zzol_relay.dead_letters.job import Job, JobItem, Skip
+
+_log = get_logger("zzol_relay")
+
+_ITEM_FIELDS = [field.name for field in dataclasses.fields(JobItem)]
+_VERB_OF_SKIP = {Skip.REPLAYED: "replay", Skip.DISCARDED: "discard"}
+
+
+class JobStore:
+    """Reads and writes ``relay_job``, and adds rows to ``relay_job_item``.
+
+    Without privileges on those tables, as with the grants of release 1.11, jobs run but aren't recorded.
+    """
+
+    def __init__(self, database: Database) -> None:
+        self._db = database
+        self._t = database.tables.job
+        self._items = database.tables.job_item
+
+    @property
+    def missing_grant(self) -> str:
+        return f"grant SELECT, INSERT and UPDATE on {self._t.name} and {self._items.name} to this database user"
+
+    def start(self, job: Job) -> bool:
+        """Write the job's row. Return False if a job with this ID already exists."""
+
+        def work(connection: Connection) -> None:
+            connection.execute(select(self._items.c.job_id).limit(0))
+            values = {"id": job.id, "action": job.action, "actor": job.actor[:128], "expected": job.expected}
+            values |= {"moved": 0, "state": "running", "error": "", "stop_requested_by": ""}
+            connection.execute(self._t.insert().values(started_at=utc_now(), active_at=utc_now(), **values))
+
+        try:
+            self._db.run("jobs", work)
+        except IntegrityError:
+            return False
+        except DBAPIError as error:
+            if not is_denied(error):
+                raise
+            job.is_recorded = False
+            _log.warning(f"the outcome of this action is not recorded; {self.missing_grant}")
+        else:
+            job.is_recorded = True
+        return True
+
+    def add_batch(self, connection: Connection, job: Job, items: Sequence[JobItem], moved: int) -> str:
+        """Store a batch in the transaction that moves its letters. Return who has asked the job to stop, or ''."""
+        if not job.is_recorded:
+            return ""
+        self._name_other_actors(connection, items)
+        shared = {"job_id": job.id, "created_at": connection.scalar(select(utc_now()))}
+        rows = [{**_values(item), **shared, "position": at} for at, item in enumerate(items, job.next_position)]
+        if rows:
+            connection.execute(self._items.insert(), rows)
+        is_this = self._t.c.id == job.id
+        connection.execute(update(self._t).where(is_this).values(moved=job.moved + moved, active_at=utc_now()))
+        return connection.scalar(select(self._t.c.stop_requested_by).where(is_this)) or ""
+
+    def end(self, job: Job) -> None:
+        if not job.is_recorded:
+            return
+        values = {"state": job.state, "error": job.error[:128], "stop_requested_by": job.stop_requested_by[:128]}
+        ended = update(self._t).where(self._t.c.id == job.id)
+        ended = ended.values({name: value for name, value in values.items() if value})
+        try:
+            self._db.run("jobs", lambda connection: connection.execute(ended))
+        except (SQLAlchemyError, SchemaError) as error:
+            _log.warning(
+                "the end of a job could not be stored; the dashboard will show it as stalled",
+                extra={"job": job.id, "error": type(error).__name__},
+            )
+
+    def get(self, id: str) -> Job | None:
+        try:
+            rows = self._db.read("jobs", select(self._t).where(self._t.c.id == id))
+        except DBAPIError as error:
+            if not is_denied(error):
+                raise
+            return None
+        return to_job(rows[0]) if rows else None
+
+    def request_stop(self, id: str, actor: str) -> None:
+        """Ask a job to stop after its current batch. The first request stays."""
+        c = self._t.c
+        request = update(self._t).where(c.id == id, c.stop_requested_by == "").values(stop_requested_by=actor[:128])
+        self._db.run("jobs", lambda connection: connection.execute(request))
+
+    def _name_other_actors(self, connection: Connection, items: Sequence[JobItem]) -> None:
+        """Find out who had already replayed or discarded the skipped letters."""
+        taken = [(item, _VERB_OF_SKIP[item.reason]) for item in items if item.reason in _VERB_OF_SKIP]
+        event_ids = [item.event_id.bytes for item, _ in taken if item.event_id]
+        if not event_ids:
+            return
+        i = self._items.c
+        earlier = select(i.event_id, i.consumer, self._t.c.action, self._t.c.actor).where(self._t.c.id == i.job_id)
+        earlier = earlier.where(i.event_id.in_(event_ids), i.outcome != Outcome.SKIPPED.value).order_by(i.created_at)
+        actors = {
+            (bytes(row.event_id), row.consumer, row.action.rpartition("-")[2]): row.actor
+            for row in connection.execute(earlier)
+        }
+        for item, verb in taken:
+            if item.event_id:
+                item.other_actor = actors.get((item.event_id.bytes, item.consumer, verb), "")
+
+
+def to_job(row: Row[Any]) -> Job:
+    names = ("id", "action", "actor", "expected", "moved", "state", "error", "stop_requested_by")
+    stored = {name: getattr(row, name) for name in (*names, "started_at", "active_at")}
+    return Job(**stored, is_recorded=True)
+
+
+def _values(item: JobItem) -> dict[str, Any]:
+    values = {name: getattr(item, name) for name in _ITEM_FIELDS}
+    values["event_id"] = item.event_id.bytes if item.event_id else None
+    values["outcome"] = item.outcome.value
+    values["reason"] = item.reason.value if item.reason else ""
+    return values
