@@ -10,4 +10,5 @@
 8. ``replay_connection``: holds a webhook replay's locks while its request is in flight.
 9. ``committing_statements``: refuses the statements that would commit a handler's transaction.
 10. ``missing_events``: finds the outbox rows of entries that are missing from Redis.
+11. ``idle_limit``: makes the server end the transaction of a frozen process.
 """

@@ -34,11 +34,13 @@ from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.handler_calls import HandlerCalls, converting_exit_exceptions
 from zzol_relay.consumers.monitoring.handler_span import HandlerSpan
 from zzol_relay.consumers.sessions import Scope, SessionScope, handler_session_class
+from zzol_relay.consumers.sql.idle_limit import IdleLimit
 from zzol_relay.consumers.sql.isolation import read_committed
 from zzol_relay.consumers.sql.routing import Routing
 from zzol_relay.consumers.timeouts import HandlerTimeout
 from zzol_relay.consumers.transactions.gate import Gate
 from zzol_relay.consumers.transactions.guard import SessionGuard
+from zzol_relay.consumers.transactions.keepalive import Keepalive
 from zzol_relay.consumers.transactions.late_use import LateWrites
 from zzol_relay.consumers.transactions.stores import ConsumerStores
 from zzol_relay.consumers.transactions.transaction import Transaction
@@ -76,14 +78,17 @@ class TransactionAdapter:
         self._share = share
         self._late_writes = LateWrites(consumer.name)
         self._threads: ResilientExecutor | None = None
+        self._keepalive = Keepalive(is_async=self._is_async)
 
     def start(self, concurrency: int) -> None:
         prepare_pool(self._engine)
+        self._keepalive.start(concurrency)
         if not self._is_async:
             self._threads = ResilientExecutor(f"consumer-{self._consumer.name}", concurrency)
 
     def stop(self) -> None:
         """Shut down the thread pool without interrupting running transactions."""
+        self._keepalive.stop()
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
 
@@ -128,6 +133,7 @@ class TransactionAdapter:
             with checking_out(self._database_timeout):
                 connection = stack.enter_context(engine.begin())
             with _discarding_unwritable_connection(connection):
+                IdleLimit(connection)
                 yield Transaction[Any](self._consumer, self._stores, connection, handlers=None)
 
     @contextmanager
@@ -146,6 +152,7 @@ class TransactionAdapter:
         gate = Gate(is_async=self._is_async, max_wait=self._database_timeout)
         guard = SessionGuard(gate, self._late_writes)
         scope = None
+        self._keepalive.pings.add(guard.keep_alive)
         try:
             with (
                 self._pool_slot(),
@@ -169,6 +176,7 @@ class TransactionAdapter:
                 scope.objects.undo_transaction()
             raise
         finally:
+            self._keepalive.pings.discard(guard.keep_alive)
             guard.retire()
 
     @contextmanager

@@ -21,6 +21,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from zzol_relay.base.database.connections.errors import ConnectionLostError, RolledBackError, is_retryable
 from zzol_relay.base.database.connections.tcp_limits import Interrupter
 from zzol_relay.consumers.sql.committing_statements import refuse_commit
+from zzol_relay.consumers.sql.idle_limit import IdleLimit
 from zzol_relay.consumers.transactions.cursors import BufferedCursor, GuardedCursor, StreamCursor, is_stream
 from zzol_relay.consumers.transactions.gate import Gate, State, StillInUseError
 from zzol_relay.consumers.transactions.late_use import (
@@ -59,14 +60,24 @@ class SessionGuard:
         self._has_met_conflict = False
         self._keeps_late_connection = False
         self._late_streams = 0
+        self._idle_limit: IdleLimit | None = None
+        self._pooled: Any = None
+        self._running_statements = 0
 
     def attach(self, session: Session, connection: Connection) -> None:
         self._session = weakref.ref(session)
         vars(session)["_zzol_relay_guard"] = self
+        self._idle_limit = IdleLimit(connection)
+        if self._idle_limit.is_set:
+            self._pooled = connection.connection
+            vars(self._pooled)["cursor"] = functools.partial(self._open_cursor, self._pooled.cursor)
         self._watch(connection)
 
     def retire(self) -> None:
         """Call this once the session is closed."""
+        if self._pooled is not None:
+            del vars(self._pooled)["cursor"]
+            self._pooled = None
         for connection in self._connections:
             for name in _STATEMENT_METHODS:
                 vars(connection).pop(name, None)
@@ -74,6 +85,30 @@ class SessionGuard:
         while self._interrupters:
             self._interrupters.popitem()[1].close()
         self.gate.retire()
+
+    # The idle limit
+
+    def keep_alive(self) -> None:
+        """Ping the server if a handler is running. Call this from another thread or task."""
+        gate = self.gate
+        caller = gate.caller()
+        if self._idle_limit is None or gate.state is not State.OPEN or not gate.enter(caller, waits=False):
+            return
+        try:
+            # The transaction may have ended just before we entered.
+            if self._pooled is not None and not self._running_statements:
+                with self._one_statement:
+                    self._idle_limit.ping()
+        finally:
+            gate.leave(caller)
+
+    def _open_cursor(self, open_cursor: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        """Lift the limit before the handler gets a stream or a driver's cursor, since a ping could disturb those."""
+        is_streamed_or_raw = arguments or keywords or not self._running_statements
+        if self._idle_limit is not None and self.gate.state is State.OPEN and is_streamed_or_raw:
+            with self._one_statement:
+                self._idle_limit.lift()
+        return open_cursor(*arguments, **keywords)
 
     # The end of a handler
 
@@ -252,6 +287,7 @@ class SessionGuard:
         # A guest doesn't wait here: by the time the gate opens again, its connection may be back in the pool.
         if is_guest and not gate.enter(caller, waits=False):
             raise self._late_writes.refusal(is_logged=not _is_query(arguments))
+        self._running_statements += 1
         try:
             if is_guest and any(_is_open(each()) for each in self._streams):
                 # The driver drops a stream's unread rows before it runs another statement.
@@ -280,6 +316,7 @@ class SessionGuard:
                 self.end_handler(waits=True)
             raise
         finally:
+            self._running_statements -= 1
             if is_guest:
                 gate.leave(caller)
         return result

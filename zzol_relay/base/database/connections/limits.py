@@ -12,6 +12,8 @@ from typing import Any
 
 from sqlalchemy import Engine, event
 
+ONLY_FOR_HANDLERS = "zzol_relay_only_for_handlers"
+"""The execution option that marks an engine whose connections the application doesn't share."""
 _MAX_LOCK_WAIT_SECONDS = 5
 _LOCK_WAITS = ("innodb_lock_wait_timeout", "lock_wait_timeout")
 """The server variables that limit waits for row locks and table locks."""
@@ -50,6 +52,7 @@ def limit_handlers(engine: Engine, timeout: float) -> None:
             cursor.execute(statement)
 
     event.listen(engine, "connect", limit)
+    engine.update_execution_options(**{ONLY_FOR_HANDLERS: True})
 
 
 def _statement_limit(timeout: float) -> str:

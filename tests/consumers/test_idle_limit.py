@@ -1,0 +1,109 @@
+"""The server ends a frozen handler's transaction, but not a slow one's."""
+
+import asyncio
+import time
+
+import pytest
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from tests.support.consumers import FAST, ORDERS, add_numbers, group_is_done, inbox, write
+from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
+from tests.support.outbox import column
+from tests.support.waiting import until, wait_until
+
+LIMIT = "SELECT @@wait_timeout"
+
+
+@pytest.fixture
+def short_limit(monkeypatch):
+    monkeypatch.setattr("zzol_relay.consumers.sql.idle_limit.IDLE_LIMIT_SECONDS", 1)
+    monkeypatch.setattr("zzol_relay.consumers.transactions.keepalive._PING_INTERVAL_SECONDS", 0.1)
+
+
+@pytest.mark.parametrize(("given", "expected"), [("url", 600), ("engine", 600), ("engine with its own", 60)])
+def test_the_limit_holds_only_for_handlers(given, expected, engine, make_engine, start_consumer, redis_client, effects):
+    own = {"init_command": "SET wait_timeout = 60"} if given.endswith("own") else {}
+    single = make_engine(engine.url, pool_size=1, max_overflow=0, connect_args=own)
+    before = column(single, LIMIT)
+    seen = []
+
+    def handle(session, event):
+        seen.append(session.scalar(text(LIMIT)))
+        assert event.data == 1
+
+    on = engine.url.render_as_string(hide_password=False) if given == "url" else single
+    start_consumer(handle, on=on, max_attempts=1)
+    add_numbers(redis_client, "A", [1, 2])
+    wait_until(lambda: group_is_done(redis_client))
+    assert (seen, column(single, LIMIT)) == ([expected, expected], before)
+
+
+@pytest.mark.slow
+@ON_MYSQLDB_TOO
+@pytest.mark.usefixtures("short_limit")
+@pytest.mark.parametrize("work", ["waits", "streams", "uses the driver"])
+def test_a_slow_handler_is_not_cut_off(work, start_consumer, redis_client, effects):
+    rows = []
+
+    def handle(session, event):
+        rows.append("called")
+        query = "SELECT 1 UNION SELECT 2 UNION SELECT 3"
+        if work == "uses the driver":
+            result = session.connection().connection.cursor()
+            result.execute(f"{query} FROM DUAL WHERE SLEEP(0.4) = 0")
+        else:
+            result = session.execute(text(query), execution_options={"yield_per": 1} if work == "streams" else {})
+        time.sleep(1.5)
+        rows.extend(row[0] for row in result)
+        write(session, event)
+
+    start_consumer(handle)
+    add_numbers(redis_client, "A", [1])
+    effects.wait_for(1)
+    assert rows == ["called", 1, 2, 3]
+
+
+@pytest.mark.slow
+@ON_ONE_DATABASE
+@pytest.mark.usefixtures("short_limit")
+@pytest.mark.parametrize("driver", ["asyncmy", "aiomysql"])
+async def test_a_slow_async_handler_is_not_cut_off(driver, make_relay, engine, redis_client, effects):
+    async_engine = create_async_engine(engine.url.set(drivername=f"mysql+{driver}"), pool_size=1, max_overflow=0)
+    relay = make_relay(async_engine, [ORDERS], start=False, **FAST)
+    limits = []
+
+    @relay.consumer("billing", stream="orders")
+    async def handle(session, event):
+        await session.execute(text("SELECT SLEEP(0.3)"))
+        limits.append(await session.scalar(text(LIMIT)))
+        await asyncio.sleep(1.5)
+        await session.run_sync(write, event)
+
+    add_numbers(redis_client, "A", [1])
+    async with relay:
+        await until(effects.count)
+    async with async_engine.connect() as connection:
+        assert (limits, await connection.scalar(text(LIMIT))) == ([1], column(engine, LIMIT)[0])
+    await async_engine.dispose()
+
+
+@pytest.mark.slow
+@ON_ONE_DATABASE
+@pytest.mark.usefixtures("short_limit")
+def test_without_pings_the_locks_are_released_and_no_attempt_is_used(
+    engine, start_consumer, redis_client, effects, monkeypatch
+):
+    monkeypatch.setattr("zzol_relay.consumers.transactions.keepalive._PING_INTERVAL_SECONDS", 3600)
+    connections = []
+
+    def handle(session, event):
+        write(session, event)
+        connections.append(session.scalar(text("SELECT CONNECTION_ID()")))
+        if len(connections) == 1:
+            wait_until(lambda: connections[0] not in column(engine, "SELECT id FROM information_schema.processlist"))
+
+    start_consumer(handle, max_attempts=1)
+    add_numbers(redis_client, "A", [1])
+    wait_until(lambda: group_is_done(redis_client))
+    assert (len(connections), inbox(engine), effects.count()) == (2, {"applied": 1}, 1)
