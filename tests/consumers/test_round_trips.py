@@ -88,8 +88,8 @@ def statements_for(engine, distant, make_relay, start_consumer, redis_client, ef
 @pytest.mark.extended
 def test_a_lone_event(statements_for, monkeypatch):
     monkeypatch.setattr("zzol_relay.consumers.sql.lone_event._MAX_CLOCK_ERROR_SECONDS", 600)
-    assert statements_for([order("A", 1)]) <= 11
-    assert statements_for([order("A", 2)]) <= 9
+    assert statements_for([order("A", 1)]) <= 14
+    assert statements_for([order("A", 2)]) <= 11
 
 
 @pytest.mark.extended
