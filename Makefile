@@ -166,7 +166,7 @@ quick-oldest: $(OLDEST_READY) ## More tests: Test the main paths with the oldest
 newest-venv:
 	rm -rf $(README_VENV)
 	@$(MAKE) --no-print-directory VENV=$(README_VENV) $(README_PY)
-	$(README_PY) -m pip install --quiet --disable-pip-version-check --no-compile -e '.[loadtest]'
+	$(README_PY) -m pip install --quiet --disable-pip-version-check --no-compile -e '.[loadtest]' fastapi
 	$(README_PY) -m pip freeze --exclude-editable | tee $(README_VENV)/newest.txt
 	$(README_PY) -m pip install --quiet --disable-pip-version-check -c constraints.txt uv
 	cp constraints.txt $(README_VENV)/requirements.txt

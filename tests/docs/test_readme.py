@@ -5,6 +5,7 @@ import contextlib
 import importlib.metadata
 import inspect
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -24,7 +25,7 @@ from tests.support.terminal import Terminal
 from tests.support.waiting import wait_until
 from zzol_relay import Stream
 from zzol_relay.cli.dashboard import dashboard as dashboard_command
-from zzol_relay.embedded import free_port
+from zzol_relay.embedded import free_port, start_database
 from zzol_relay.server.config import load_config
 
 pytestmark = [pytest.mark.docs, pytest.mark.timeout(600)]
@@ -35,7 +36,7 @@ OPENING_EXAMPLE = BLOCK.search(README)[0]
 """A snippet that the reader doesn't save to a file. It has its own test."""
 TERMINAL = re.compile(r"In (?:a|the) (second|third) terminal")
 SERVERS = {
-    "python game.py": "Listening on",
+    "python game.py": "Uvicorn running on",
     "zzol-relay worker": "relay started",
     "zzol-relay dashboard": "http://127.0.0.1:",
 }
@@ -53,11 +54,11 @@ def wheel(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def dependencies(wheel, tmp_path_factory):
-    """A folder with the packages that pip would download for the README's extras, and with no others."""
+    """A folder with the packages that pip would download for the README's command, and with no others."""
     folder = tmp_path_factory.mktemp("dependencies")
     (metadata,) = (each for each in zipfile.Path(wheel).iterdir() if each.name.endswith(".dist-info"))
-    extras = re.search(r"pip install '\.(\[.*])'", README)[1]
-    wanted = [Requirement(f"zzol-relay{extras}")]
+    extras, others = re.search(r"pip install '\.(\[.*])'(.*)", README).groups()
+    wanted = [Requirement(f"zzol-relay{extras}"), *map(Requirement, others.split())]
     seen = set()
     while wanted:
         requirement = wanted.pop()
@@ -175,6 +176,7 @@ def test_each_use_works_right_after_the_installation(wheel, environment, databas
     addresses = {
         "pip install '.[": f"pip install '{wheel}[",
         "8765": str(free_port()),
+        "6390": str(free_port()),
         "zzol-relay dashboard": f"zzol-relay dashboard --port {dashboard.port}",
     }
     text = README.replace(OPENING_EXAMPLE, "")
@@ -182,6 +184,9 @@ def test_each_use_works_right_after_the_installation(wheel, environment, databas
         text = text.replace(printed, own)
 
     with contextlib.ExitStack() as exits:
+        if database == "MariaDB":
+            # The README offers this in place of SQLite.
+            text = text.replace("sqlite:///game.db", shlex.quote(exits.enter_context(start_database("mariadb")).url))
         reader = Reader(tmp_path, environment, exits)
         reader.follow(text)
 
