@@ -63,6 +63,9 @@ _TOOLS = {
 _FIELDS_ELSEWHERE = {"Settings": "settings-of-a-relay", "Limits": "limits-of-the-hub"}
 """docs/reference/settings.md explains their fields, under these headings."""
 
+_CODES_ELSEWHERE = {"CloseCode": "close-codes", "ErrorCode": "errors", "UnsubscribeCode": "unsubscribe-codes"}
+"""docs/reference/client-protocol.md explains their members, under these headings."""
+
 _SQLALCHEMY = "https://docs.sqlalchemy.org/en/20/"
 _SQLALCHEMY_TYPES = {
     "Engine": "core/connections.html#sqlalchemy.engine.Engine",
@@ -136,7 +139,7 @@ def _tools() -> str:
     for attribute, path in _TOOLS.items():
         module, _, name = f"zzol_relay.{path}".rpartition(".")
         tool = find(module, name)
-        parts += [f"### {attribute}", _code(f"class {name}"), _markdown(tool.docstring)]
+        parts += [f"### {attribute}", _markdown(tool.docstring)]
         parts += _methods(tool, attribute, level=4)
     return _paragraphs(*parts)
 
@@ -153,8 +156,18 @@ def _entry(thing: Definition, level: int = 2) -> str:
     heading = f"{'#' * level} {thing.name}"
     if isinstance(thing.node, ast.ClassDef):
         return _paragraphs(heading, *_class(thing), *_methods(thing, thing.name, level + 1))
-    code = _signature(thing) if _is_function(thing) else _constant(thing)
+    code = _signature(thing, _relay_method(thing)) if _is_function(thing) else _constant(thing)
     return _paragraphs(heading, _code(code), _explanation(thing))
+
+
+def _relay_method(function: Definition) -> Definition | None:
+    """The method of ``Relay`` to which a function's docstring refers for its arguments."""
+    names = re.findall(r"``Relay\.(\w+)``", function.docstring)
+    if not names or _argument_names(function):
+        return None
+    method = members(find("zzol_relay", "Relay"), _public_names()).get(names[0])
+    is_variant = method is not None and method.name in function.name
+    return method if is_variant else None
 
 
 def _constant(thing: Definition) -> str:
@@ -164,7 +177,7 @@ def _constant(thing: Definition) -> str:
 
 
 def _class(owner: Definition) -> list[str]:
-    """Its fields, its constructor and its properties as one block of code, and then what their docstrings say."""
+    """Its constructor and the fields that no list explains as one block of code, and then its docstrings."""
     inside = members(owner, _public_names())
     public = [each for each in inside.values() if not each.name.startswith("_")]
     fields = [each for each in public if not _is_function(each) and not isinstance(each.node, ast.ClassDef)]
@@ -174,15 +187,20 @@ def _class(owner: Definition) -> list[str]:
         elsewhere = f"[Settings](../reference/settings.md#{_FIELDS_ELSEWHERE[owner.name]}) lists its fields."
         fields = []
 
-    lines = [_field(each) for each in fields]
-    lines += [f"{each.name}: {_type(each.module, each.node.returns)}" for each in properties]
+    explained = [Item(each.name, None, each.docstring) for each in (*fields, *properties) if each.docstring]
+    if owner.name in _CODES_ELSEWHERE:
+        page = f"../reference/client-protocol.md#{_CODES_ELSEWHERE[owner.name]}"
+        elsewhere, explained = f"[The client protocol]({page}) explains each code.", []
+    docstring = parse(owner.docstring)
+    listed = {item.name for item in (*docstring.attributes, *explained)}
+    arguments = _argument_names(owner)
+    lines = [_field(each) for each in fields if each.name not in listed | arguments or _is_constant(each)]
     if "__init__" in inside and owner.name not in ONLY_RETURNED:
-        lines.append(_signature(inside["__init__"]))
+        lines.append(_signature(inside["__init__"], owner))
     head = f"class {owner.name}{_bases(owner)}"
     code = f"{head}:\n" + textwrap.indent("\n".join(lines), "    ") if lines else head
-
-    explained = [Item(each.name, None, each.docstring) for each in (*fields, *properties) if each.docstring]
-    return [_code(code), _explanation(owner, explained), elsewhere]
+    is_bare = code == f"class {owner.name}"
+    return ["" if is_bare else _code(code), _explanation(owner, explained), elsewhere]
 
 
 def _bases(owner: Definition) -> str:
@@ -192,16 +210,24 @@ def _bases(owner: Definition) -> str:
     return f"({', '.join(shown)})" if shown else ""
 
 
+def _is_constant(field: Definition) -> bool:
+    return isinstance(field.node, ast.Assign)
+
+
 def _field(field: Definition) -> str:
-    annotation = f": {_type(field.module, field.node.annotation)}" if isinstance(field.node, ast.AnnAssign) else ""
+    annotation = "" if _is_constant(field) else f": {_type(field.module, field.node.annotation)}"
+    default = _field_default(field)
+    return f"{field.name}{annotation} = {default}" if default else f"{field.name}{annotation}"
+
+
+def _field_default(field: Definition) -> str:
     value = field.node.value
     if isinstance(value, ast.Call) and ast.unparse(value.func).endswith("field"):
         # field(repr=False) has no default.
         options = {each.arg: each.value for each in value.keywords}
         factory = options.get("default_factory")
         value = ast.Call(factory, args=[], keywords=[]) if factory else options.get("default")
-    default = f" = {_default(field.module, value)}" if value else ""
-    return f"{field.name}{annotation}{default}"
+    return _default(field.module, value) if value else ""
 
 
 def documented_methods(owner: Definition) -> list[Definition]:
@@ -214,9 +240,16 @@ def documented_methods(owner: Definition) -> list[Definition]:
 
 def _methods(owner: Definition, prefix: str, level: int) -> list[str]:
     parts = []
-    for each in documented_methods(owner):
+    methods = {each.name: each for each in documented_methods(owner)}
+    for each in methods.values():
         title = f"{prefix}()" if each.name == "__call__" else f"{prefix}.{each.name}"
-        parts += [f"{'#' * level} {title}", _code(_signature(each)), _explanation(each)]
+        # The section of record() has the types of arecord()'s arguments.
+        original = methods.get(each.name.removeprefix("a")) if isinstance(each.node, ast.AsyncFunctionDef) else None
+        parts += [
+            f"{'#' * level} {title}",
+            _code(_signature(each, original or _relay_method(each))),
+            _explanation(each),
+        ]
     return parts
 
 
@@ -232,23 +265,31 @@ def _decorators(function: Definition) -> list[str]:
     return [ast.unparse(each).rpartition(".")[2] for each in function.node.decorator_list]
 
 
-def _signature(function: Definition) -> str:
+def _argument_names(thing: Definition) -> set[str]:
+    return {item.name.lstrip("*") for item in parse(thing.docstring).arguments}
+
+
+def _signature(function: Definition, owner: Definition | None = None) -> str:
+    """Without the types that the lists below it give. That list can be in the docstring of an ``owner``."""
     node = function.node
     telling = ("classmethod", "staticmethod", "contextmanager", "asynccontextmanager")
     decorators = "".join(f"@{name}\n" for name in _decorators(function) if name in telling)
     start = f"{'async ' if isinstance(node, ast.AsyncFunctionDef) else ''}def {node.name}("
-    end = ")" if node.name == "__init__" else f") -> {_type(function.module, node.returns)}"
-    parameters = _parameters(function.module, node.args)
+    hides_result = node.name == "__init__" or parse(function.docstring).returns
+    end = ")" if hides_result else f") -> {_type(function.module, node.returns)}"
+    parameters = _parameters(function.module, node.args, _argument_names(owner or function))
     line = start + ", ".join(parameters) + end
     if len(line) <= _WIDTH:
         return decorators + line
     return decorators + start + "\n" + "".join(f"    {each},\n" for each in parameters) + end
 
 
-def _parameters(module: str, arguments: ast.arguments) -> list[str]:
-    def written(argument: ast.arg, default: ast.expr | None) -> str:
-        annotation = f": {_type(module, argument.annotation)}" if argument.annotation else ""
-        return argument.arg + annotation + (f" = {_default(module, default)}" if default else "")
+def _parameters(module: str, arguments: ast.arguments, listed: set[str]) -> list[str]:
+    def written(argument: ast.arg, default: ast.expr | None = None) -> str:
+        if argument.arg in listed or not argument.annotation:
+            return f"{argument.arg}={_default(module, default)}" if default else argument.arg
+        typed = f"{argument.arg}: {_type(module, argument.annotation)}"
+        return f"{typed} = {_default(module, default)}" if default else typed
 
     positional = [*arguments.posonlyargs, *arguments.args]
     defaults = [None] * (len(positional) - len(arguments.defaults)) + arguments.defaults
@@ -256,13 +297,13 @@ def _parameters(module: str, arguments: ast.arguments) -> list[str]:
     if arguments.posonlyargs:
         found.insert(len(arguments.posonlyargs), "/")
     if arguments.vararg:
-        found.append(f"*{ast.unparse(arguments.vararg)}")
+        found.append(f"*{written(arguments.vararg)}")
     elif arguments.kwonlyargs:
         found.append("*")
     found += map(written, arguments.kwonlyargs, arguments.kw_defaults)
     if arguments.kwarg:
-        found.append(f"**{ast.unparse(arguments.kwarg)}")
-    return found
+        found.append(f"**{written(arguments.kwarg)}")
+    return [each for each in found if each not in ("self", "cls")]
 
 
 def _type(module: str, annotation: ast.expr) -> str:
@@ -300,11 +341,16 @@ def _default(module: str, value: ast.expr) -> str:
 def _explanation(thing: Definition, attributes: Sequence[Item] = ()) -> str:
     """Its docstring, with a list for each section. ``attributes`` are those with docstrings of their own."""
     docstring = parse(thing.docstring)
+    defaults = _field_defaults(thing)
+    optional = {name for name, default in defaults.items() if default == "None"} | _optional_arguments(thing)
 
     def named(item: Item, types: dict[str, str]) -> str:
         name = item.name.replace("*", r"\*")
         kind = item.type or types.get(item.name.lstrip("*"))
-        label = f"**{name}** ({_linked_type(thing.module, kind)})" if kind else f"**{name}**"
+        default = f", default `{defaults[item.name]}`" if defaults.get(item.name) else ""
+        if kind and kind.endswith(" | None") and item.name in optional:
+            kind, default = kind.removesuffix(" | None"), ", optional"
+        label = f"**{name}** ({_linked_type(thing.module, kind)}{default})" if kind else f"**{name}**"
         return _bullet(label, item.text)
 
     def typed(kind: str, text: str) -> str:
@@ -322,6 +368,26 @@ def _explanation(thing: Definition, attributes: Sequence[Item] = ()) -> str:
 
 def _bullet(label: str, text: str) -> str:
     return f"- {label}: {' '.join(_markdown(text).split())}"
+
+
+def _field_defaults(thing: Definition) -> dict[str, str]:
+    """By name, for a class that users create by passing its fields."""
+    if not isinstance(thing.node, ast.ClassDef) or thing.name in ONLY_RETURNED or thing.module == _TELEMETRY:
+        return {}
+    inside = members(thing, _public_names())
+    fields = [each for each in inside.values() if isinstance(each.node, ast.AnnAssign)]
+    return {} if "__init__" in inside else {each.name: _field_default(each) for each in fields}
+
+
+def _optional_arguments(thing: Definition) -> set[str]:
+    """Those that default to None."""
+    if isinstance(thing.node, ast.ClassDef):
+        constructor = members(thing, _public_names()).get("__init__")
+        return _optional_arguments(constructor) & _argument_names(thing) if constructor else set()
+    if not _is_function(thing):
+        return set()
+    parameters = _parameters(thing.module, thing.node.args, _argument_names(thing))
+    return {each.removesuffix("=None") for each in parameters if each.endswith("=None")}
 
 
 def _argument_types(thing: Definition) -> dict[str, str]:
@@ -374,7 +440,8 @@ def _linked_type(module: str, kind: str) -> str:
 
     # Sphinx would give 'ack' typographic quotes.
     kind = re.sub(r"'([a-z]\w*)'", r'`"\1"`', kind)
-    return re.sub(r"'\w+'|[\w.]+", linked, kind)
+    kind = re.sub(r"'\w+'|[\w.]+", linked, kind)
+    return kind.replace("float | str | timedelta", "[duration](../reference/settings.md#how-to-write-a-value)")
 
 
 def _linked_prose(text: str, own_name: str) -> str:

@@ -34,8 +34,8 @@ _COMMANDS = """# Commands and options
 
 <!-- Made by python -m docs.generators.reference_pages. Change the help texts in zzol_relay/cli, and run it again. -->
 
-This page lists every command, argument and option of `zzol-relay`. Each command also has `-h` and `--help`, which show
-the same text. [The command line](cli.md) has examples, explains the output, and lists the
+This page lists every command, argument and option of `zzol-relay`. Each command also has `-h` and `--help`.
+[The command line](cli.md) has examples, explains the output, and lists the
 [exit codes](cli.md#exit-codes).
 
 ## Global options
@@ -52,7 +52,10 @@ These options stand after the command. Each command below names those that it ha
 
 {shared}"""
 
-_MIN_COMMANDS_OF_A_SHARED_OPTION = 4
+_MIN_COMMANDS_OF_A_SHARED_OPTION = 3
+
+_EXPLAINED_BY_A_GUIDE = {"worker", "serve", "dashboard", "loadtest", "check", "settings", "reshard"}
+"""Their guides say everything that follows the first paragraph of their help texts."""
 
 _GUIDES = {
     "init": "[Start a deployment](cli.md#start-a-deployment)",
@@ -98,15 +101,15 @@ _METRIC_NOTES = {
     "zzol_outbox_cleaned_up": "`table` is the name without the prefix.",
     "zzol_consumer_handler_seconds": "Failed calls and replays count too. Missing for webhooks.",
     "zzol_consumer_dead_letters": "Missing if there are none.",
-    "zzol_consumer_trimmed_after_seconds": "0 means never. The relay keeps it at 0 while a stream has consumers,"
-    " [unless a process is outdated](../operations.md#streamtrimmedbytime).",
+    "zzol_consumer_trimmed_after_seconds": "0 means never, as it [should be](../operations.md#streamtrimmedbytime)"
+    " while a stream has consumers.",
     "zzol_consumer_lag_entries": "Missing if Redis cannot tell.",
     "zzol_hub_closed": "`reason` is the name of a [close code](client-protocol.md#close-codes), or `left` if the client"
     " or its network ended it.",
     "zzol_hub_callback_seconds": "`callback` is `subscribe`, `snapshot`, `unsubscribe`, `publish`, `rpc`, `send` or"
     " `render`.",
     "zzol_backend_failures": "[Backend errors](../clients/backend.md#backend-errors-and-timeouts) lists the reasons.",
-    "zzol_api_calls": "The code 0 is a success, and the others are [errors](http-api.md#errors). Only `serve` has it.",
+    "zzol_api_calls": "See [the codes](http-api.md#errors). Only `serve` has it.",
     "zzol_last_publish_timestamp_seconds": "Here `path` can also be `direct`.",
     "zzol_redis_unverified_age_seconds": "Such an event is published, but no worker has found it in Redis yet.",
     "zzol_worker_heartbeat_age_seconds": "Workers of a retired Redis do not count.",
@@ -150,9 +153,11 @@ def commands() -> str:
     """The text of commands.md, in the order of ``zzol-relay --help``."""
     program: Any = typer.main.get_command(app)
     counts = Counter(_all_rows("", program))
-    shared = sorted(row for row, count in counts.items() if count >= _MIN_COMMANDS_OF_A_SHARED_OPTION)
-    header = ("Option", "Default", "Meaning")
-    parts = [_COMMANDS.format(options=_table(header, _rows("", program)), shared=_table(header, shared))]
+    frequent = [row for row, count in counts.items() if count >= _MIN_COMMANDS_OF_A_SHARED_OPTION]
+    # A command names a shared option by its flag, so a flag can have only one shared meaning.
+    flags = Counter(row[0] for row in frequent)
+    shared = sorted(row for row in frequent if row[0].startswith("`--") and flags[row[0]] == 1)
+    parts = [_COMMANDS.format(options=_list(_rows("", program)), shared=_list(shared))]
     for title, names in _SECTIONS.items():
         parts.append(f"## {title}\n")
         for name in names:
@@ -178,12 +183,13 @@ def _command(path: str, command: Any, shared: list[_Row]) -> Iterator[str]:
         words.append("[OPTIONS]")
     yield f"{'#' * (3 + path.count(' '))} {path}\n"
     yield f"`{' '.join(['zzol-relay', path, *words, *(['COMMAND'] if below else [])])}`\n"
-    yield from (f"{_markdown(paragraph)}\n" for paragraph in inspect.cleandoc(command.help).split("\n\n"))
+    paragraphs = inspect.cleandoc(command.help).split("\n\n")
+    yield from (f"{_markdown(each)}\n" for each in (paragraphs[:1] if path in _EXPLAINED_BY_A_GUIDE else paragraphs))
     if path in _GUIDES:
         yield f"More: {_GUIDES[path]}.\n"
     rows = _rows(path, command)
     if own := [row for row in rows if row not in shared]:
-        yield _table(("Argument or option", "Default", "Meaning"), own)
+        yield _list(own)
     if flags := [re.findall(r"--[\w-]+", row[0])[0] for row in rows if row in shared]:
         yield f"[Shared options](#shared-options): `{'`, `'.join(flags)}`.\n"
     for name in sorted(below):
@@ -256,8 +262,10 @@ def _default(value: Any) -> str:
 
 
 def _bounds(info: Any) -> str:
-    bounds = [f"{word} {bound:g}" for word, bound in (("least", info.min), ("most", info.max)) if bound is not None]
-    return f" At {', and at '.join(bounds)}." if bounds else ""
+    if info.min is not None and info.max is not None:
+        return f" From {info.min:,} to {info.max:,}."
+    bounds = (("least", info.min), ("most", info.max))
+    return "".join(f" At {word} {bound:,}." for word, bound in bounds if bound is not None)
 
 
 def _variable(path: str, name: str, info: Any) -> str:
@@ -324,6 +332,15 @@ def _meanings(codes: type[IntEnum]) -> Iterator[tuple[IntEnum, str]]:
 
 def _markdown(text: str) -> str:
     return _CODE_IN_TEXT.sub(lambda found: f"`{found[found.lastgroup]}`", " ".join(text.split()))
+
+
+def _list(rows: Iterable[_Row]) -> str:
+    def label(name: str, default: str) -> str:
+        if not default:
+            return name
+        return f"{name} (required)" if default == "required" else f"{name} (default: {default})"
+
+    return "".join(f"- {label(name, default)}: {meaning}\n" for name, default, meaning in rows)
 
 
 def _table(head: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:

@@ -34,7 +34,8 @@ def test_the_relay_has_each_method_and_tool_with_all_parameters():
     sections = dict(re.findall(r"(?m)^#+ (\S+)\n((?:(?!#+ ).*\n)*)", pages()["relay.md"]))
     relay = Relay("sqlite:////never/opened.db", redis_url="unix:///never/opened.sock")
     relay.stop()
-    tools = {name: value for name, value in vars(relay).items() if ".operations." in type(value).__module__}
+    packages = ("zzol_relay.operations.", "zzol_relay.dead_letters.")
+    tools = {name: value for name, value in vars(relay).items() if type(value).__module__.startswith(packages)}
     assert {name for name in tools if f"relay.{name}" not in sections} == {"consumer_dead_letters"}
     methods = {name: value for name, value in vars(Relay).items() if inspect.isfunction(value) and name[0] != "_"}
     assert len(methods) > 20

@@ -46,11 +46,11 @@ def test_each_command_has_a_section_with_all_its_flags():
 @pytest.mark.parametrize(
     "row",
     [
-        "| `--redis-url TEXT` | `redis://127.0.0.1:6379/0` | URL of Redis. Variable: `ZZOL_REDIS_URL`. |",
-        "| `--port INTEGER` | 8000 | Port to listen on; 0 for a free one. Variable: `ZZOL_PORT`. |",
-        "| `--port INTEGER` | 8550 | Port to listen on; 0 for a free one. At least 0, and at most 65535. |",
-        "| `--role app\\|worker\\|operator` | `app` |",
-        "| `--since WHEN` | required |",
+        "- `--redis-url TEXT` (default: `redis://127.0.0.1:6379/0`): URL of Redis. Variable: `ZZOL_REDIS_URL`.\n",
+        "- `--port INTEGER` (default: 8000): Port to listen on; 0 for a free one. Variable: `ZZOL_PORT`.\n",
+        "- `--port INTEGER` (default: 8550): Port to listen on; 0 for a free one. From 0 to 65,535.\n",
+        "- `--role app|worker|operator` (default: `app`):",
+        "- `--since WHEN` (required):",
         "`zzol-relay pause consumer|stream|all [NAME] --reason TEXT [OPTIONS]`",
         "`zzol-relay dead-letters replay [ID...] [OPTIONS]`",
     ],
