@@ -228,8 +228,8 @@ def _rows(path: str, command: Any) -> list[_Row]:
     settings = {field.name: field.default for field in msgspec.structs.fields(Settings)}
     rows = []
     for parameter, kind, info in _parameters(command):
-        if path.endswith(" discard") and parameter.name == "wait":
-            continue  # A discard shares its function with another command, and refuses this option.
+        if path.endswith(" discard") and parameter.name in ("wait", "out_of_order"):
+            continue  # A discard shares its function with another command, and refuses these options.
         assert info.help, f"{parameter.name} of zzol-relay {path} has no help text"
         meaning, _, described_default = info.help.partition(" Default: ")
         default = signature.parameters[parameter.name].default

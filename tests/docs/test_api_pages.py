@@ -40,7 +40,7 @@ def test_the_relay_has_each_method_and_tool_with_all_parameters():
     methods = {name: value for name, value in vars(Relay).items() if inspect.isfunction(value) and name[0] != "_"}
     assert len(methods) > 20
     for name, method in methods.items():
-        for parameter in inspect.signature(method).parameters:
+        for parameter in inspect.signature(method).parameters.keys() - {"self"}:
             assert re.search(rf"\b{parameter}\b", sections[f"Relay.{name}"]), (name, parameter)
 
 

@@ -37,7 +37,11 @@ def test_each_command_has_a_section_with_all_its_flags():
     ]
     assert ("republish", "--until") in flags
     missing = {(path, flag) for path, flag in flags if not re.search(rf"`{flag}[ `]", sections[path])}
-    refused = {("dead-letters discard", "--wait"), ("retries discard", "--wait")}
+    refused = {
+        ("dead-letters discard", "--out-of-order"),
+        ("dead-letters discard", "--wait"),
+        ("retries discard", "--wait"),
+    }
     short_forms = {(path, "-y") for path, flag in flags if flag == "--yes"}
     assert missing == refused | short_forms
     assert "`--yes`, `-y`" in sections["Shared options"]

@@ -45,7 +45,7 @@ def republish(
 
     Republished events arrive after newer events on the same channel. Consumers and projections skip events that they
     have already handled. Subscriptions and clients of non-durable streams receive them again.
-    A consumer's dead letter doesn't count as handled, so its handler runs again even if you discarded it.
+    A consumer's open dead letter doesn't count as handled, so its handler runs again.
 
     The exit code is 1 if Redis rejects any events.
     """
