@@ -40,6 +40,18 @@ def test_one_error_alone_fails_nothing_and_a_threshold_replaces_the_default():
     assert not result_of("1s:1 2s:1", "p95<1s", errors={2: 2}, requests=10).passed
 
 
+@pytest.mark.parametrize(("shape", "period"), [(2000, "the last 10 s"), ("1s:4 1980s:4 8s:6 11s:6", "stage 4")])
+def test_a_period_in_which_all_players_waited_for_requests_that_failed_does_not_pass(shape, period):
+    result = result_of(shape, requests=0)
+    result.add(5, meter_with({}, sent=100_000, acknowledged=100_000))
+    meter = Meter(load_began=0.0)
+    for outcome in ("uncertain", "errors"):
+        meter.count_outcome(outcome, 1985, 100)
+    result.add(2015, meter)
+    assert not result.passed
+    assert f"the error rate was 100 % in {period}" in result.headline
+
+
 @pytest.mark.parametrize(("began", "ended", "passed"), [(12, 25, True), (3, 5, True), (13, 25, False), (3, 4, False)])
 def test_a_fault_excuses_the_errors_of_requests_that_overlap_it(began, ended, passed):
     result = result_of(30, faults=[("redis-down", 5.5, 8.0)])

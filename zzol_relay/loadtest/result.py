@@ -280,6 +280,10 @@ class Result:
         if any(each.limits_errors for each in self.plan.thresholds):
             return []
         evaluation = self._outcomes.evaluate(self.faults, since=self.plan.measured_from, began_in=(first, end))
+        if evaluation.value is None:
+            # Nothing began, perhaps because every player was waiting. Judge the requests that they waited for.
+            since = max(first, self.plan.measured_from)
+            evaluation = self._outcomes.evaluate(self.faults, since=since, began_in=(0, end))
         return [] if evaluation.value is None else [evaluation._replace(period=period)]
 
     @property
