@@ -44,7 +44,16 @@ class Options:
 
         require_variables([self.file.get(name) for name in ("streams", *more_keys)])
         names = self.file.keys() & {"streams", "webhooks", "presence", *more_keys}
-        return load_config({name: self.file[name] for name in names}, {})
+        values = {name: self.file[name] for name in names}
+        if isinstance(webhooks := values.get("webhooks"), dict):
+            # A webhook matters here only because its stream needs consumer groups.
+            values["webhooks"] = {
+                name: {key: table[key] for key in table.keys() & {"stream", "url"}}
+                if isinstance(table, dict)
+                else table
+                for name, table in webhooks.items()
+            }
+        return load_config(values, {})
 
 
 def options_of(context: typer.Context) -> Options:

@@ -3,6 +3,7 @@
 import random
 import signal
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,6 +13,8 @@ from tests.support.outbox import column
 from tests.support.streams import entries
 from tests.support.waiting import wait_until
 from zzol_relay import migrate
+from zzol_relay.base.config.settings_file import read_file
+from zzol_relay.cli.context import Options
 
 pytestmark = pytest.mark.extended
 
@@ -89,6 +92,14 @@ def test_a_program_records_its_schedule(program, run_child, cli_env, redis_clien
     child = run_child(program, **cli_env)
     wait_until(lambda: entries(redis_client) or not child.running)
     assert child.running, child.errors
+
+
+def test_a_worker_needs_no_variable_that_only_the_servers_webhooks_use(tmp_path):
+    webhook = '[webhooks.mail]\nstream = "room"\nurl = "${MAIL_URL}"\ntimeout = "${MAIL_TIMEOUT}"\n'
+    (tmp_path / "relay.toml").write_text(SERVED + webhook)
+    options = Mock(file=read_file(tmp_path / "relay.toml"))
+    config = Options.streams_in_file(options, "recurring")
+    assert (len(config.recurring), config.streams["room"].groups) == (1, True)
 
 
 @pytest.mark.parametrize("command", ["serve", "worker"])
