@@ -48,7 +48,8 @@ async def pass_time(relay: Relay, seconds: Duration, *, allow_failures: bool = F
 
     They happen in the order of their times. After each one, the relay's consumers handle what there is, so an event
     that a handler schedules also fires if it is due within ``seconds``. The next call continues where this one ended.
-    Neither ``datetime.now()`` nor the database's clock is affected.
+    Neither ``datetime.now()`` nor the database's clock is affected. If ``at`` is a ``datetime``, its distance from the
+    real time counts, so don't derive it from the test clock or from a recurring event's ``occurred_at``.
 
     Args:
         relay: The relay, whether or not it has been started.
