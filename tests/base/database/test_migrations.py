@@ -8,7 +8,8 @@ from sqlalchemy.pool import NullPool
 
 from tests.base.database.schemas import REVISIONS, differences, settings, table_names
 from tests.support.cli import run_cli_process
-from tests.support.outbox import execute, record
+from tests.support.outbox import column, execute, record
+from tests.support.waiting import wait_until
 from zzol_relay.base.database import migrate
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.errors import ConfigurationError, SchemaError
@@ -128,3 +129,27 @@ def test_a_timed_out_wait_for_another_migration_leaves_the_session_unchanged(eng
         with pytest.raises(SchemaError, match="another process has been migrating"):
             migrate.upgrade(waiter, settings())
         assert waiter.exec_driver_sql("SELECT @@SESSION.lock_wait_timeout").scalar_one() == 123
+
+
+def test_waiting_for_a_long_transaction_lets_the_consumers_go_on(engine):
+    migrate.upgrade(engine, settings(), "0006")
+    waiting = "SELECT id FROM information_schema.processlist WHERE state LIKE '%metadata lock' AND db = DATABASE()"
+    with ThreadPoolExecutor(1) as pool, engine.connect() as dump, engine.connect() as consumer:
+        dump.exec_driver_sql("SELECT * FROM zzol_inbox_dead_letter")
+        migration = pool.submit(migrate.upgrade, engine, settings())
+        wait_until(lambda: column(engine, waiting))
+        consumer.exec_driver_sql("SET lock_wait_timeout = 15")
+        consumer.exec_driver_sql("DELETE FROM zzol_inbox_dead_letter")
+    assert migration.result() == REVISIONS[6:]
+    assert differences(engine, "zzol_") == []
+
+
+@pytest.mark.extended
+def test_a_transaction_that_outlasts_every_attempt_is_explained(engine, monkeypatch):
+    monkeypatch.setattr(migrate, "_TABLE_WAITS_SECONDS", (1,))
+    migrate.upgrade(engine, settings(), "0006")
+    with engine.connect() as dump:
+        dump.exec_driver_sql("SELECT * FROM zzol_inbox_checkpoint")
+        with pytest.raises(SchemaError, match="a long transaction"):
+            migrate.upgrade(engine, settings())
+    assert migrate.upgrade(engine, settings()) == REVISIONS[6:]

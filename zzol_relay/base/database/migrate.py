@@ -12,6 +12,7 @@ from __future__ import annotations
 import hashlib
 import io
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -25,6 +26,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from zzol_relay.base.background.callables import refuse_async
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.database.connections.errors import is_lock_timeout
 from zzol_relay.base.database.early_tables import EARLY, has_early_tables
 from zzol_relay.base.database.identity import assign_deployment_id
 from zzol_relay.base.database.tables import Tables
@@ -33,6 +35,8 @@ from zzol_relay.base.private_access import is_mock, require
 
 _IN_ALEMBIC = threading.RLock()
 _LOCK_WAIT_SECONDS = 60
+_TABLE_WAITS_SECONDS = (1, 1, 2, 2, 5, 5, 10, 10)
+"""How long each attempt waits for a table. The waits grow, because slow handlers may never all be done at once."""
 _STATEMENT_TIMEOUT_SECONDS = 24 * 3600.0
 """Long enough for an ``ALTER TABLE`` on a large table."""
 
@@ -49,7 +53,7 @@ def upgrade(
 
     Concurrent calls are safe: one process migrates while the others wait. Nothing changes if the schema is up to date
     or belongs to a newer release. If you pass a ``Connection``, you must commit it yourself. Raises ``SchemaError``
-    after waiting 60 seconds for another process's migration.
+    after waiting about a minute for another process's migration, or for a table.
 
     ``progress`` and ``empty_redis`` are only used when converting pre-release tables.
     """
@@ -126,10 +130,41 @@ def _upgrade(
         convert(connection, settings, progress, empty_redis=empty_redis)
     pending = _pending(revision, to)
     if pending:
-        _run_alembic(settings, to, connection=connection)
+        _run_between_transactions(connection, settings, to)
         if revision is None:
             assign_deployment_id(connection, Tables(settings.table_prefix, settings.schema))
     return pending
+
+
+def _run_between_transactions(connection: Connection, settings: Settings, to: str) -> None:
+    """Wait for tables in short attempts, because a waiting ALTER blocks every new transaction that uses its table.
+
+    Each migration skips the steps that it has already done. ``schema_lock`` restores the session's timeout.
+    """
+    if connection.dialect.name == "sqlite":
+        _run_alembic(settings, to, connection=connection)
+        return
+    deadline = time.monotonic() + _LOCK_WAIT_SECONDS
+    timeout: DBAPIError | None = None
+    for wait in _TABLE_WAITS_SECONDS:
+        if timeout is not None:
+            # Let the transactions that the last attempt held up catch up.
+            time.sleep(wait)
+        connection.execute(text(f"SET SESSION lock_wait_timeout = {wait}"))
+        try:
+            _run_alembic(settings, to, connection=connection)
+        except DBAPIError as error:
+            if not is_lock_timeout(error):
+                raise
+            timeout = error
+        else:
+            return
+        if time.monotonic() > deadline:
+            break
+    raise SchemaError(
+        "a long transaction, such as a dump or a slow handler, is using a table that the migration must change;"
+        " wait for it or pause that consumer, and migrate again"
+    ) from timeout
 
 
 def _pending(revision: str | None, to: str = "head") -> tuple[str, ...]:
