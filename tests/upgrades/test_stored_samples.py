@@ -6,19 +6,23 @@ Never edit a sample: users' databases contain such rows.
 import uuid
 from datetime import UTC, datetime
 
+import msgspec
 import pytest
 
 from tests.support.consumers import KEY, ORDERS, add_entry
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.outbox import column, execute
+from tests.support.outbox import add_consumer_dead_letter, column, execute
 from tests.support.releases import PREVIOUS, check_out
 from tests.support.waiting import wait_until
-from zzol_relay import migrate
+from zzol_relay import DeadLetterFilter, migrate
 from zzol_relay.app.internals import process_of
+from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
 from zzol_relay.consumers.sql.groups import GroupStore
 from zzol_relay.operations.sql.history import HistoryStore
+from zzol_relay.operations.sql.logouts import LogoutStore
 from zzol_relay.operations.statistics.history import Period, read_history
-from zzol_relay.outbox.recurring.sql.store import RecurringStore
+from zzol_relay.outbox.recurring.sql.lists import read_lists
+from zzol_relay.outbox.recurring.sql.store import Missed, RecurringStore
 
 pytestmark = [pytest.mark.upgrades, ON_ONE_DATABASE]
 
@@ -30,6 +34,12 @@ DUTY_ROWS = [
         "last_run_at": "2027-01-01 19:00:00",
         "progress": b'{"channel":"room:A","type":"reset","cron":"0 4 * * *","timezone":"Asia/Seoul",'
         b'"since":"2026-12-24T10:00:00Z"}',
+    },
+    {
+        "name": "crons:d9cea50eab0ac79ba5929198",
+        "holder": bytes(16),
+        "last_run_at": "2027-01-01 19:00:00",
+        "progress": b'{"room:A reset":"0 4 * * * (Asia/Seoul)"}',
     },
     {
         "name": "history:0739",
@@ -80,6 +90,42 @@ def test_an_hour_of_history_is_read(samples, database, monkeypatch):
     assert history.series[""].done == [7]
     assert (history.series["pay"].done, history.series["pay"].dead) == ([5], [2])
     assert history.causes["pay", "KeyError: shop/pay.py in pay"].failed == 4
+
+
+def test_a_heartbeat_names_its_list_of_schedules(samples, database):
+    heartbeat = msgspec.json.decode(b'{"recurring_digest":"d9cea50eab0ac79ba5929198"}', type=Heartbeat)
+    assert read_lists(database, [heartbeat]) == [{"room:A reset": "0 4 * * * (Asia/Seoul)"}]
+
+
+def test_a_missed_occurrence_is_read(samples, database, engine):
+    progress = (
+        b'{"channel":"room:A","type":"reset","cron":"@daily","timezone":"UTC","since":"2026-12-01T10:00:00Z",'
+        b'"missed":{"planned":"2026-12-02T00:00:00Z","noticed":"2027-01-02T19:30:00Z"}}'
+    )
+    execute(engine, "UPDATE zzol_relay_duty SET progress = :progress WHERE name LIKE 'cron:%'", progress=progress)
+    (stored,) = RecurringStore(database).read()[1].values()
+    assert stored.definition.missed == Missed(planned=datetime(2026, 12, 2, tzinfo=UTC), noticed=NOW)
+    assert stored.definition.times() is not None
+
+
+def test_an_hours_incidents_are_read(samples, database, engine, monkeypatch):
+    progress = b'{"hour":499699,"sources":{},"incidents":[[1798916500.5,1798916532.1,true]]}'
+    execute(engine, "UPDATE zzol_relay_duty SET progress = :progress WHERE name = 'history:0739'", progress=progress)
+    monkeypatch.setattr(HistoryStore, "now", lambda store: NOW.timestamp())
+    incidents = read_history(database, Period(steps=1, hours_per_step=1)).incidents
+    assert msgspec.json.encode(incidents) == b"[[1798916500.5,1798916532.1,true]]"
+
+
+def test_a_logout_is_read(samples, database, engine):
+    execute(engine, "INSERT INTO zzol_relay_logout (session_id, at) VALUES ('5f0c1e9a7b3d2c48', UTC_TIMESTAMP())")
+    assert LogoutStore(database).recent(3600) == {"5f0c1e9a7b3d2c48"}
+
+
+def test_a_compensated_letter_stays_closed(samples, engine, make_relay):
+    add_consumer_dead_letter(engine, 1, status="COMPENSATED")
+    add_consumer_dead_letter(engine, 2, status="DEAD_LETTER", replays=1, out_of_order_replay=1)
+    assert make_relay(engine, [ORDERS], start=False).consumer_dead_letters.replay(DeadLetterFilter()) == 1
+    assert column(engine, "SELECT status FROM zzol_inbox_dead_letter ORDER BY id") == ["COMPENSATED", "PENDING"]
 
 
 def test_deleted_entries_are_reported(samples, engine, make_relay, redis_client):

@@ -1,0 +1,34 @@
+"""A sample of a room in the example game's snapshots. Never edit it: users' servers contain such data."""
+
+import msgspec
+import pytest
+
+from game_server.rules.restoring import restore
+from game_server.rules.state import Room, Status
+from tests.support.rooms import Play
+
+pytestmark = pytest.mark.upgrades
+
+PAUSED_RACE = """
+    {"id":"c7d6f997-644d-524c-b3f4-cedb04cd376e", "code":"ABCD",
+    "secret":"MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=", "rules":{"grace":250, "away":300000, "host_away":30000,
+    "lifetime":3600000, "score_board":8000, "roulette":12000, "max_players":9, "arrivals":200, "games":{}},
+    "edition":2, "created":1800000000000, "last":[1800000026006,90], "status":"PLAYING", "phase":2,
+    "began":1800000027006, "ends":1800000087006, "heard":1800000026006, "resumes":1800000029006, "host":"p0",
+    "players":[{"id":"p0", "name":"Np0", "ready":false, "connection":"c-p0", "away_since":null, "absences":0,
+    "left":false, "seen":{"c-p0":5}},{"id":"p1", "name":"Np1", "ready":true, "connection":"c-p1", "away_since":null,
+    "absences":0, "left":false, "seen":{"c-p1":3}}], "settings":{"weight":70, "rounds":1, "games":["racing"]},
+    "barred":[], "removed":{}, "probabilities":[5000,5000], "playing":"racing",
+    "game":{"settings":{"countdown":4000, "length":3000, "limit":60000}, "stage":1, "start":1800000027006,
+    "ends":1800000087006, "racers":{"p0":[0,0,[],100000000], "p1":[0,0,[],100000000]}, "stopped":[]}, "results":[],
+    "recorded":[], "payer":null, "ended":null}
+"""
+
+
+def test_a_race_that_an_outage_has_paused_is_played_to_its_end():
+    room = restore(msgspec.json.decode(PAUSED_RACE, type=Room))
+    assert (room.edition, room.resumes) == (2, 1_800_000_029_006)
+    play = Play(room=room, now=room.last[0], number=room.last[1])
+    play.wait_for(Status.SCORE_BOARD)
+    (result,) = play.state.results
+    assert [(each.name, each.score) for each in result.standings] == [("Np0", -1), ("Np1", -1)]
