@@ -1,0 +1,34 @@
+"""The upgrade page spells out every database privilege that a user of release 1.11 lacks."""
+
+import re
+import subprocess
+
+import pytest
+
+from tests.support.releases import ROOT, require_commit
+
+pytestmark = pytest.mark.upgrades
+
+RELEASE_1_11 = "7d525ab"
+GRANT = re.compile(r"^GRANT ([^;]+?)\s+ON (?:PROCEDURE )?`game`\.(\S+) TO '(\w+)'", re.M)
+
+
+def privileges(sql):
+    """Return (user, table, privilege, column) for each grant. The column is empty if it covers the whole table."""
+    return {
+        (user, table, name, column.strip())
+        for listed, table, user in GRANT.findall(sql)
+        for name, columns in re.findall(r"([A-Z]+(?: [A-Z]+)*)(?: \(([^)]*)\))?", listed)
+        for column in columns.split(",")
+    }
+
+
+@pytest.mark.parametrize("role", ["app", "worker", "operator", "procedures", "caller", "one-user"])
+def test_the_old_grants_and_the_page_cover_the_new_ones(role):
+    require_commit(RELEASE_1_11)
+    file = f"docs/deploy/grants-{role}.sql"
+    old = subprocess.check_output(["git", "show", f"{RELEASE_1_11}:{file}"], cwd=ROOT, text=True)
+    granted = privileges(old) | privileges((ROOT / "docs/running/upgrading.md").read_text(encoding="utf-8"))
+    needed = privileges((ROOT / file).read_text(encoding="utf-8"))
+    assert needed
+    assert [each for each in sorted(needed) if each not in granted and (*each[:3], "") not in granted] == []
