@@ -91,7 +91,7 @@ def test_the_needed_privileges_depend_on_the_role(engine, migrated, durable_redi
         denied[role] = (found(answer, "privileges").split(" | ")[0], found(answer, "redis commands").split(" | ")[0])
     tables = (
         "inbox_checkpoint", "inbox_dead_letter", "inbox_event", "outbox_event", "outbox_scheduled", "outbox_undone",
-        "relay_audit", "relay_block", "relay_failure", "relay_instance",
+        "relay_audit", "relay_block", "relay_failure", "relay_instance", "relay_job", "relay_job_item",
     )  # fmt: skip
     deletes = "denied: " + ", ".join(f"DELETE on zzol_{table}" for table in tables)
     assert denied == {

@@ -142,7 +142,8 @@ def upcast_that_raises(error):
 def test_an_event_whose_upcast_waits_can_be_discarded(error, start_consumer, redis_client, effects):
     add_numbers(redis_client, "A", [1, 2])
     relay = start_consumer(declare={"upcast": upcast_that_raises(error)})
-    assert relay.retries.discard([the_retry(relay).id]) == 1
+    retry = the_retry(relay)
+    wait_until(lambda: relay.retries.discard([retry.id]))
     wait_until(lambda: group_is_done(redis_client))
     assert effects.of("A") == [2]
 
@@ -353,7 +354,8 @@ def lose_the_connection(session, event):
 @pytest.mark.extended
 def test_a_replay_that_loses_its_connection_holds_up_no_other(replaying, engine):
     relay = replaying(lose_the_connection)
-    assert relay.retries.discard([the_retry(relay).id]) == 1
+    retry = the_retry(relay)
+    wait_until(lambda: relay.retries.discard([retry.id]))
     wait_until(lambda: not column(engine, PENDING_REPLAYS))
 
 
@@ -391,7 +393,8 @@ def test_an_event_that_always_loses_its_connection_is_named_and_can_be_discarded
     assert f"on event {retry.event_id}" in found["interrupted:billing"].problem
     assert "This event is the cause" in found["interrupted:billing"].problem
     assert "failing:billing" not in found
-    assert relay.retries.discard([retry.id]) == 1
+    # A discard skips the event while one of its attempts is running.
+    wait_until(lambda: relay.retries.discard([retry.id]))
     wait_until(lambda: group_is_done(redis_client))
     assert (effects.of("A"), inbox(engine)) == ([1, 3], {"applied": 2, "discarded": 1})
 
@@ -434,7 +437,8 @@ def test_a_filter_discards_nothing_that_waits_for_a_release_or_through_an_outage
     left = relay.retries.list()
     assert sorted(each.channel for each in left) == ["orders:A", "orders:B", "orders:C"]
     assert [record.spared for record in caplog.records if hasattr(record, "spared")] == [3, 3]
-    assert relay.retries.discard([each.id for each in left]) == 3
+    for each in left:
+        wait_until(lambda each=each: relay.retries.discard([each.id]))
 
 
 @pytest.mark.extended

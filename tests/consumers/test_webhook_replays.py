@@ -212,7 +212,7 @@ def test_a_discard_by_filter_spares_replays_while_the_backend_is_down(status, en
     assert relay.retries.discard(DeadLetterFilter()) == 0
     (retry,) = relay.retries.list()
     assert retry.last_error.startswith("WebhookError: ")
-    assert relay.retries.discard([retry.id]) == 1
+    wait_until(lambda: relay.retries.discard([retry.id]))
     wait_until(lambda: 3 in sent(backend))
     backend.answer = lambda events: 200
     wait_until(lambda: backend.of(f"orders:{A}") == [3, 4])
@@ -226,7 +226,8 @@ def test_a_discard_by_filter_spares_a_live_event_only_in_an_outage(status, to_pr
     relay = start()
     relay.publish_sync(order(A, 2))
     wait_until(relay.retries.list)
-    assert relay.retries.discard(DeadLetterFilter()) == discarded
+    assert relay.retries.store.count_spared(DeadLetterFilter()) == 1 - discarded
+    wait_until(lambda: relay.retries.discard(DeadLetterFilter()) == discarded)
 
 
 @pytest.mark.extended

@@ -170,7 +170,7 @@ def test_an_event_that_waits_holds_up_only_its_channel_and_can_be_discarded(
     wait_until(lambda: backend.of("orders:B") == [3, 4] and relay.retries.list())
     (retry,) = relay.retries.list()
     assert (retry.consumer, retry.sequence, backend.of("orders:A")) == ("billing", 1, [])
-    relay.retries.discard([retry.id])
+    wait_until(lambda: relay.retries.discard([retry.id]))
     wait_until(lambda: group_is_done(redis_client))
     assert (backend.of("orders:A"), relay.consumer_dead_letters.count()) == ([2], 0)
 

@@ -144,7 +144,7 @@ def test_a_poison_event_is_found_fixed_replayed_and_audited(engine, make_relay, 
     expect(page.get_by_role("heading", name="Replay 1 dead letter?")).to_be_visible()
     on_call.fits()
     page.locator("#confirm").click()
-    expect(page.locator("#job .pill.good")).to_have_text("PUBLISHED")
+    expect(page.locator("#job .pill.good")).to_have_text("succeeded")
     on_call.fits()
     page.get_by_role("link", name=str(event.event_id)).click()
     expect(page.locator("#status")).to_have_text("PUBLISHED")
@@ -370,7 +370,7 @@ def test_nothing_that_an_event_holds_is_run(engine, make_relay, open_page):
         page.get_by_role("button", name="Discard selected").click()
         expect(page.get_by_role("heading", name="Discard 1 consumer dead letter?")).to_be_visible()
         page.locator("#confirm").click()
-        expect(page.locator("#job .pill")).to_have_text("DISCARDED")
+        expect(page.locator("#job .pill")).to_have_text("discarded")
         assert page.url.startswith(f"{on_call.url}/jobs/")
 
 
@@ -387,5 +387,5 @@ def test_an_undone_event_is_read_and_discarded(producer, engine, open_page):
     on_call.fits()
     page.get_by_role("button", name="Discard").click()
     page.locator("#confirm").click()
-    expect(page.locator("#job table")).to_contain_text("DISCARDED")
+    expect(page.locator("#job table")).to_contain_text("discarded")
     assert [event.id for event in producer.undone_events.list()] == [1]

@@ -128,11 +128,11 @@ def test_find_the_causes_fix_one_and_read_the_result(
     wait_until(lambda: stored(status="PENDING") == "0", timeout=150)
     expect_result("50", "30", "0")
     assert sorted(number for _, number in effects.all()) == list(range(50))
-    expect(page.locator("#job tbody .pill")).to_have_text(["DONE"] * 50)
+    expect(page.locator("#items .pill")).to_have_text(["succeeded"] * 50)
     check_layout("result")
 
     page.get_by_role("link", name="Show the failures").click()
-    expect(page.locator("#job tbody .why")).to_have_text(["ValueError: the refund is too large"] * 30)
+    expect(page.locator("#items .why")).to_have_text(["Latest error: ValueError: the refund is too large"] * 30)
     check_layout("failures")
     page.get_by_role("link", name="Back to the list").click()
     expect(causes.locator(".cause .number")).to_have_text(

@@ -154,6 +154,6 @@ def test_an_event_that_always_loses_the_connection_can_be_discarded(project, red
     add_numbers(redis_client, "A", [1, 2, 3])
     relay = start(handler, max_attempts=1)
     wait_until(relay.retries.list)
-    assert relay.retries.discard([relay.retries.list()[0].id]) == 1
+    wait_until(lambda: relay.retries.discard([relay.retries.list()[0].id]))
     wait_until(lambda: group_is_done(redis_client))
     assert names(engine) == ["1", "3"]
