@@ -38,6 +38,7 @@ def test_the_relay_has_each_method_and_tool_with_all_parameters():
     tools = {name: value for name, value in vars(relay).items() if type(value).__module__.startswith(packages)}
     assert {name for name in tools if f"relay.{name}" not in sections} == {"consumer_dead_letters"}
     methods = {name: value for name, value in vars(Relay).items() if inspect.isfunction(value) and name[0] != "_"}
+    methods = {name: method for name, method in methods.items() if ":meta private:" not in method.__doc__}
     assert len(methods) > 20
     for name, method in methods.items():
         for parameter in inspect.signature(method).parameters.keys() - {"self"}:
