@@ -190,7 +190,7 @@ def test_a_failing_consumer_is_paused_fixed_and_retried(engine, start_consumer, 
     broken.clear()
     page.get_by_role("button", name="Retry these").click()
     page.get_by_role("button", name="Retry 3").click()
-    expect(page.locator("#job .pill")).to_have_text(["RETRYING"] * 3)
+    expect(page.locator("#job .pill")).to_have_text(["still waiting"] * 3)
     on_call.open_from_more("Pauses")
     page.get_by_role("button", name="Resume").click()
     effects.wait_for(3)
