@@ -190,7 +190,7 @@ def go_on(engine, url, make_relay, ids):
         assert before[str(uuid.UUID(bytes=event_id))][2][b"subject"].decode() == channel
 
     relay, handled = make_relay(engine, STREAMS, start=False, redis_url=url, **NAMES), []
-    relay.consumer("ledger", stream="room")(lambda session, event: handled.append(event))
+    relay.consumer("ledger", stream="room", on_replay="apply")(lambda session, event: handled.append(event))
     relay.start()
     with Session(engine) as session, session.begin():
         new = [relay.record(session, Event(channel, "moved")) for channel in CHANNELS]

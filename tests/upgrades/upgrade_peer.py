@@ -42,8 +42,8 @@ def record(relay, channel, data, **options):
         return relay.record(session, Event(channel, "t", data, correlation_id="evening ☕"), **options)
 
 
-def bill(relay, *, broken):
-    @relay.consumer("billing", stream="order")
+def bill(relay, *, broken, **options):
+    @relay.consumer("billing", stream="order", **options)
     def handle(session, event):
         if event.key == "rejected":
             raise RejectedError("no such customer")
@@ -189,7 +189,9 @@ async def repeat():
 
 async def work():
     """Polls and consumes from now on, and records ten events of a channel that the other version uses too."""
-    relay = await running.enter_async_context(bill(make_relay(consumer_idle=0.5, recovery_interval=0.2), broken=False))
+    # Billing only adds rows, so it also takes a replayed event that a later one has overtaken.
+    relay = bill(make_relay(consumer_idle=0.5, recovery_interval=0.2), broken=False, on_replay="apply")
+    await running.enter_async_context(relay)
     for number in range(10):
         await asyncio.to_thread(record, relay, "order:shared", f"{NAME} {number}")
 
@@ -198,7 +200,7 @@ async def deploy():
     """Polls, consumes and serves clients from now on. Returns the hub's port."""
     relay = make_relay(max_attempts=2, retry_delay=0.005, consumer_idle=0.5, recovery_interval=0.2)
 
-    @relay.consumer("audit", stream="order")
+    @relay.consumer("audit", stream="order", on_replay="apply")
     def handle(session, event):
         if event.key.startswith("failed") and not event.replayed:
             raise TimeoutError("the bank does not answer ☕")
