@@ -5,6 +5,7 @@
 import asyncio
 import time
 from contextlib import closing
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -130,6 +131,49 @@ def test_events_that_redis_lost_are_fetched_without_a_worker(here, effects):
     here.record("A", [3])
     here.finish()
     assert (effects.of("A"), effects.of("B")) == ([0, 1, 2, 3], [1])
+
+
+def test_a_restart_fetches_unfinished_events_again_if_redis_is_still_empty(here, effects):
+    here.record("A", [1, 2])
+    here.work()
+    here.redis.flushall()
+    old = here.consume(postpone)
+    wait_until_reading(here.redis)
+    old.stop()
+    here.consume()
+    effects.wait_for(3)
+    assert effects.of("A") == [0, 1, 2]
+
+
+@pytest.mark.extended
+def test_a_republish_of_earlier_events_leaves_out_none_of_the_later_ones(here, effects):
+    here.record("A", [1])
+    here.work()
+    until = datetime.now(UTC)
+    here.record("A", [2])
+    trim(here)
+    here.redis.delete(*here.redis.keys(f"{KEY}:seen:*"))
+    here.worker.republish(until - timedelta(hours=1), until, include_trimmed=True)
+    assert len(entry_ids(here.redis)) == 2
+    here.consume(declare={"on_replay": "apply"})
+    wait_until(lambda: 1 in effects.of("A"))
+    assert sorted(effects.of("A")) == [0, 1, 2]
+
+
+@pytest.mark.extended
+def test_a_trim_after_a_loss_fetches_nothing_from_before_the_start(shop, effects):
+    here = shop()
+    here.record("A", [0])
+    here.work()
+    here.consume(declare={"start": "end"})
+    wait_until_reading(here.redis)
+    here.redis.flushall()
+    wait_until_reading(here.redis)
+    # Move an entry through the stream in one step, so that the consumer can't read it.
+    with here.redis.pipeline() as both:
+        both.xadd(KEY, {"data": "direct"}).xtrim(KEY, maxlen=0, approximate=False).execute()
+    wait_until(lambda: here.redis.exists(DELETED) or effects.all())
+    assert not effects.all()
 
 
 def test_a_restart_keeps_a_fetched_events_backoff_and_attempts(here, effects, facts):

@@ -258,7 +258,9 @@ class ShardReader:
             return False
         head = await self.group.head()
         first = later(self._safeguards.offset(self.group.key), self._creation.horizon)
-        has_missed_nothing = head.is_unbroken and head.missed == 0 and entry_order(first) >= entry_order(head.unread)
+        is_up_to_date = head.is_unbroken and head.missed == 0 and entry_order(first) >= entry_order(head.unread)
+        # After a data loss, the group's position is below the offset even if fetched events are unfinished.
+        has_missed_nothing = is_up_to_date and not await self.group.needs_outbox()
         if not has_missed_nothing and not await self._fetch(first, head):
             return False
         self._searched_lease = self._lease_number
@@ -315,7 +317,8 @@ class ShardReader:
                     self._add(received)
             except UnreadEntriesGone:
                 head = await self.group.head()
-                if not await self._fetch(later(head.unread, self._creation.horizon), head):
+                first = later(head.unread, self._safeguards.offset(self.group.key), self._creation.horizon)
+                if not await self._fetch(first, head):
                     return
                 continue
             if received:

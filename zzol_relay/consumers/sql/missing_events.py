@@ -30,7 +30,7 @@ class MissingEvent:
 
     - ``is_handled``: the inbox has an outcome for the event.
     - ``is_passed``: the event was published in order, and the channel's checkpoint has reached it.
-    - ``predecessor``: the previous event, if it is published in order and the checkpoint hasn't reached it.
+    - ``predecessor``: the previous event, if it is unsent or a repair has resent it, and the checkpoint is below it.
     """
 
     event_id: bytes
@@ -71,6 +71,7 @@ class MissingEvents:
             before.c.id.label("previous_id"),
             before.c.status.label("previous_status"),
             before.c.stream_entry_id.label("previous_entry"),
+            before.c.former_entry_ids.is_not(None).label("previous_was_repaired"),
         )
         chosen = chosen.outerjoin_from(self._t, before, is_predecessor & is_expected).where(c.id.in_(row_ids))
         found = {}
@@ -78,7 +79,8 @@ class MissingEvents:
             predecessor = None
             if row.previous_status in _UNSENT:
                 predecessor = Predecessor(row.previous_id, None)
-            elif row.previous_status == Status.PUBLISHED:
+            elif row.previous_status == Status.PUBLISHED and row.previous_was_repaired:
+                # A repair goes on to resend the later events, but an operator's republish may stop before them.
                 predecessor = Predecessor(row.previous_id, row.previous_entry)
             found[row.id] = MissingEvent(
                 bytes(row.event_id), row.channel, bool(row.is_handled), bool(row.is_passed), predecessor
