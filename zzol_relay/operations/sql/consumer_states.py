@@ -8,10 +8,10 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
-from sqlalchemy import func, select
+from sqlalchemy import case, exists, func, select
 
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.failed_attempts import RETRYING
+from zzol_relay.base.database.failed_attempts import RETRYING, is_retrying
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.redis.keys import logical_stream
 from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
@@ -71,9 +71,12 @@ class ConsumerStates:
             table.c for table in (self._tables.inbox, self._tables.inbox_dead_letter, self._tables.failure)
         )
         ids = [event.event_id.bytes for event in events]
-        is_retrying = (failures.status == RETRYING, failures.consumer != "")
-        outcomes = select(inbox.event_id, inbox.consumer, inbox.outcome).where(inbox.event_id.in_(ids))
-        retries = select(failures.event_id, failures.consumer, failures.status).where(*is_retrying)
+        will_retry = (is_retrying(self._tables), failures.consumer != "")
+        # Discarding a dead letter leaves its outcome in the inbox as it is.
+        is_open = (letters.event_id == inbox.event_id, letters.consumer == inbox.consumer, letters.status.in_(_OPEN))
+        outcome = case(((inbox.outcome == "dead") & ~exists().where(*is_open), "discarded"), else_=inbox.outcome)
+        outcomes = select(inbox.event_id, inbox.consumer, outcome).where(inbox.event_id.in_(ids))
+        retries = select(failures.event_id, failures.consumer, failures.status).where(*will_retry)
         given_up = select(letters.event_id, letters.consumer, letters.status).where(letters.status.in_(_OPEN))
         states: dict[bytes, dict[str, ConsumerState]] = defaultdict(dict)
         # A later query overrides an earlier one.
@@ -89,7 +92,7 @@ class ConsumerStates:
         in_order = [event for event in events if event.sequence is not None and event.status in _IN_REDIS]
         channels = {event.channel for event in in_order}
         for c, holds in (
-            (failures, is_retrying),
+            (failures, will_retry),
             (letters, (letters.consumer.in_(blocking), letters.status.in_(_OPEN))),
         ):
             first = select(c.consumer, c.channel, func.min(c.sequence)).where(*holds, c.channel.in_(channels))
