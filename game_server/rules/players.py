@@ -115,7 +115,12 @@ def host_given(room: Room, event: events.HostGiven, entry: Entry) -> Outcome:
     target = room.player(event.target)
     if target is None or target.left:
         return Refusal.NO_SUCH_PLAYER
-    return (room, ()) if target.id == room.host else _announce(replace(room, host=target.id), entry, player=target.id)
+    if target.id == room.host:
+        return room, ()
+    if target.away_since is not None and room.edition >= 2:
+        # Count the absence from now. Otherwise the timer that passes the role on might be one that has already fired.
+        room = change_player(room, target, away_since=entry.milliseconds)
+    return _announce(replace(room, host=target.id), entry, player=target.id)
 
 
 def settings_changed(room: Room, event: events.SettingsChanged, entry: Entry) -> Outcome:

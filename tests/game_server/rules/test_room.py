@@ -206,6 +206,17 @@ def test_an_away_host_keeps_the_role_for_30_seconds_and_then_until_somebody_is_w
     assert (play.state.host, player_ids(play)) == ("p1", ["p0", "p1"])
 
 
+def test_an_away_player_who_is_made_host_again_gets_another_30_seconds():
+    play = lobby(2)
+    play.act("player.disconnected", "p0")
+    first = play.due()
+    play.wait()
+    play.act("room.host_given", "p1", target="p0")
+    assert play.due() != first, "Redis would drop the same timer as a duplicate, and no later one would fire"
+    assert (play.due().type, play.due().at) == ("host.elapsed", play.now + 30_000)
+    assert play.wait() == [Announced("host.elapsed", {"player": "p1"})]
+
+
 def test_a_player_who_agreed_to_leave_the_lobby_does_not_leave_the_game():
     play = lobby(3)
     assert Removed("p2", "left") in play.act("player.left", "p2", lobby_only=True)
