@@ -3,8 +3,8 @@
 The results also include the CPU time per event under several loads, measured by ``consume_cpu``.
 
 ``consume`` takes about five minutes, and fails if any event is lost, duplicated or reordered. It first times how fast
-the relay's consumer (``relay``) and a handwritten loop (``bare``) clear a backlog of ``--events`` events. It also times
-those events as replayed dead letters.
+the relay's consumer (``relay``, and ``shared`` with shared transactions) and a handwritten loop (``bare``) clear a
+backlog of ``--events`` events. It also times those events as replayed dead letters.
 """
 
 from __future__ import annotations
@@ -267,7 +267,7 @@ def _run(services: Services, options: Options) -> Results:
         bare.run(backlog.events)
         return time.perf_counter() - started
 
-    def with_relay() -> float:
+    def with_relay(own_transaction: bool | None = None) -> float:
         left = backlog.events
         finished = threading.Event()
 
@@ -280,7 +280,7 @@ def _run(services: Services, options: Options) -> Results:
 
         streams = [Stream(name="results", groups=True)]
         relay = Relay(engine, streams, settings=settings, worker=False, observers=[observe])
-        relay.consumer(_GROUP, stream="results", own_transaction=False)(_handle)
+        relay.consumer(_GROUP, stream="results", own_transaction=own_transaction)(_handle)
         started = time.perf_counter()
         with relay:
             if not finished.wait(120):
@@ -293,6 +293,7 @@ def _run(services: Services, options: Options) -> Results:
         {
             "bare": rate(with_bare_consumer),
             "relay": rate(with_relay),
+            "shared": rate(lambda: with_relay(own_transaction=False)),
             "replays": lambda: _replay_rate(services, backlog, _CHANNELS, "apply"),
             "replays_one_channel": lambda: _replay_rate(services, backlog, 1, "decline"),
         },
@@ -314,7 +315,11 @@ def _run(services: Services, options: Options) -> Results:
             "loads": dataclasses.asdict(sizes),
         },
         variants=variants,
-        targets={"ratio_to_bare": Target(median_ratio(rates["relay"], rates["bare"]), "at least", 2.5)},
+        targets={
+            "ratio_to_bare": Target(median_ratio(rates["relay"], rates["bare"]), "at least", 1.0),
+            "shared_to_bare": Target(median_ratio(rates["shared"], rates["bare"]), "at least", 2.5),
+            "cpu_to_baseline": Target(variants["def_steady"]["cpu_to_baseline"], "at most", 2.7),
+        },
         figures={
             "per_s": variants["relay"]["per_s"],
             "bare_per_s": variants["bare"]["per_s"],
@@ -330,6 +335,7 @@ BENCHMARK = Benchmark(
     {
         "bare": f"a loop: XREADGROUP of {_READ}, a transaction an event (checkpoint, inbox, handler, checkpoint), XACK",
         "relay": "relay.consumer with its defaults",
+        "shared": "relay.consumer with own_transaction=False",
         "replays": "the same events as replayed dead letters, a transaction each",
         "replays_one_channel": 'the replays in one channel, with on_replay="decline"',
         **consume_cpu.VARIANTS,

@@ -11,7 +11,7 @@ asyncmy) and ``django``. A variant's name combines a kind and a load, as in ``as
 - ``behind``: One event is waiting in each of the 200 channels.
 - ``backlog``: Five events are waiting in each channel.
 - ``new_channels``: 200 events are waiting, each in a channel that is used only once.
-- ``alone``: Like ``steady``, with ``own_transaction=True``.
+- ``shared``, ``shared_backlog``: Like ``steady`` and ``backlog``, with ``own_transaction=False``.
 - ``recording``: Like ``behind``, but the handler also records an event. The baseline uses the minimal outbox of
   ``end_to_end_comparison``. CPU time counts until all rows are marked as published.
 
@@ -91,7 +91,8 @@ _CASES = {
     "backlog": _Case("relay", "backlog", "backlog", "five events wait in each channel"),
     # The baseline keeps no per-channel state, so its "behind" result also applies to new channels.
     "new_channels": _Case("relay", "new_channels", "behind", "each event is the only one of its channel"),
-    "alone": _Case("alone", "steady", "steady", "own_transaction, 100 events a second"),
+    "shared": _Case("shared", "steady", "steady", "own_transaction=False, 100 events a second"),
+    "shared_backlog": _Case("shared", "backlog", "backlog", "own_transaction=False, five events wait in each channel"),
     "recording": _Case(
         "recording",
         "behind",

@@ -3,7 +3,7 @@
 Usage: consume_process.py KIND DATABASE_URL REDIS_URL
 
 Write a consumer's name to standard input to start it, and another line to stop it. A name combines a kind and a role,
-as in ``async_alone``, and is also the name of the consumer's stream.
+as in ``async_shared``, and is also the name of the consumer's stream.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ __all__ = ["KINDS", "LINGER", "key_of", "timers_key_of"]
 
 KINDS = ("def", "async", "django")
 LINGER = 0.025
-_ROLES = ("relay", "linger", "alone", "recording")
+_ROLES = ("relay", "linger", "shared", "recording")
 """Roles of the relay's consumers. The baseline consumers have the roles ``baseline`` and ``recording_baseline``."""
 _READ_OPTIONS: dict[str, Any] = {"count": 200, "block": 200}
 
@@ -63,7 +63,9 @@ def _timer(data: Any) -> dict[Any, Any]:
 
 
 def _options(name: str) -> dict[str, Any]:
-    return {"own_transaction": name.endswith("alone"), "linger": LINGER if name.endswith("linger") else 0.0}
+    role = name.partition("_")[2]
+    options: dict[str, dict[str, Any]] = {"linger": {"linger": LINGER}, "shared": {"own_transaction": False}}
+    return options.get(role, {})
 
 
 def _row(name: str, data: Any) -> dict[str, Any]:

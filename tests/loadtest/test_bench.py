@@ -44,6 +44,10 @@ RATIOS = {
         for kind in ("def", "async", "django")
         for load in ("linger", "recording")
     ],
+    "jobs": [
+        ("relay.cpu_to_celery", "relay.cpu_ms", "celery.cpu_ms"),
+        ("relay.p50_to_celery", "relay.p50_ms", "celery.p50_ms"),
+    ],
     "end_to_end": [
         (
             "relay_no_consumer.cpu_to_baseline",
