@@ -40,7 +40,7 @@ if _USES_RELAY:
     if __name__ != "__main__":
         relay.consumer("pay", stream="order")(lambda session, event: _pay(session, event.data))
 else:
-    from celery import Celery
+    from celery import Celery  # type: ignore[import-untyped]
 
     app = Celery("jobs", broker=os.environ["ZZOL_REDIS_URL"])
     app.conf.update(task_ignore_result=True, task_acks_late=True)

@@ -28,10 +28,11 @@ from tests.support.databases import ON_MARIADB_11_TOO, TABLES, create_user
 from tests.support.outbox import column, execute
 from tests.support.undone import add_undone
 from tests.support.waiting import wait_until
-from zzol_relay import RejectedError
+from zzol_relay import RejectedError, Settings
 from zzol_relay.base.database.connections.errors import is_retryable
 from zzol_relay.base.database.connections.one_trip import Sql
 from zzol_relay.consumers.data_loss.bookmark import Bookmark
+from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.sql.inbox import Inbox, InboxState
 from zzol_relay.recovery.failover.sql.store import TIMELINE
 from zzol_relay.recovery.failover.timeline import Timeline
@@ -314,3 +315,31 @@ def test_a_replay_closes_the_gap(start, send, calls, effects):
     effects.wait_for(2)
     send("A", 3)
     assert (calls[-1], effects.of("A")) == ((3, False), [1, 2, 3])
+
+
+def test_the_watermark_drops_only_the_commits_that_a_later_one_has_checked():
+    settings = Settings.load({}, redis_url="redis://127.0.0.1")
+    bookmark = Bookmark(None, None, None, settings, str)
+    entries = [Received(KEY, f"1-{number}", None, 1) for number in range(3)]
+    ids = [uuid.uuid4() for _ in entries]
+
+    def commit(number):
+        bookmark.record(entries[number], ids[number], is_new=True)
+        bookmark.committed([[entries[number]]])
+        return [ids.index(each) for each in bookmark.watermark.committed]
+
+    # The first two transactions overlap, so neither has seen the other's commit.
+    bookmark.watermark_for(entries[0])
+    bookmark.watermark_for(entries[1])
+    assert (commit(0), commit(1)) == ([0], [0, 1])
+    bookmark.watermark_for(entries[2])
+    assert commit(2) == [2]
+
+
+def test_a_busy_shard_is_read_on_after_redis_forgets_its_scripts(start, send, redis_client, effects, caplog):
+    start()
+    redis_client.script_flush()
+    send("A", 2)
+    send("A", 3)
+    assert effects.of("A") == [1, 2, 3]
+    assert [each.message for each in caplog.records if each.levelname == "WARNING"] == []

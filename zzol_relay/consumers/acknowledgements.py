@@ -1,7 +1,8 @@
 """Acknowledge a shard's handled entries in batches.
 
 The first entry after an idle period is acknowledged immediately, and entries that follow within 100 ms share one
-command. If the process dies before sending that command, they are redelivered and the inbox deduplicates them.
+command. While more keep coming, it waits for up to 500 ms. If the process dies before sending that command, the entries
+are redelivered and the inbox deduplicates them.
 
 Entries without a sequence number are never delayed, because the acknowledgment is the only way for a snapshot to tell
 that they have been handled.
@@ -18,6 +19,7 @@ from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
 from zzol_relay.consumers.redis.group import Group, Received
 
 _INTERVAL_SECONDS = 0.1
+_MAX_INTERVALS = 5
 
 
 class Acknowledgements:
@@ -73,6 +75,14 @@ class Acknowledgements:
             elapsed = clock() - flushed_at
             # Skip the wait if no time has elapsed: a test may have frozen the clock, and the timer would never fire.
             if 0 < elapsed < _INTERVAL_SECONDS:
-                await wait_for_event(self._is_urgent, _INTERVAL_SECONDS - elapsed)
+                await self._wait_for_more(_INTERVAL_SECONDS - elapsed)
             await self.flush()
             flushed_at = clock()
+
+    async def _wait_for_more(self, seconds: float) -> None:
+        for _ in range(_MAX_INTERVALS):
+            count = len(self._handled)
+            await wait_for_event(self._is_urgent, seconds)
+            if len(self._handled) <= count:
+                return
+            seconds = _INTERVAL_SECONDS

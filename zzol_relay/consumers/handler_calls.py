@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import functools
 import time
-from collections.abc import Iterator
 from typing import Any
 
 from zzol_relay.base.background.user_code import clear_stray_cancellations
@@ -45,22 +44,26 @@ class PartlyCommittedError(Exception):
         self.__traceback__ = error.__traceback__
 
 
-@contextlib.contextmanager
-def converting_exit_exceptions() -> Iterator[None]:
-    """Convert exceptions that would end the handler's thread or task into ``HandlerExitError``."""
-    try:
-        yield
-    except BaseException as error:
+class _ConvertingExits:
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         # StopIteration must be converted too, because it can't be set as a future's exception.
-        if isinstance(error, Exception) and not isinstance(error, StopIteration):
-            raise
+        if error is None or (isinstance(error, Exception) and not isinstance(error, StopIteration)):
+            return
         task = _current_task()
         if task is not None:
             # Propagate exceptions that really are meant to stop the task.
             cancelled = isinstance(error, asyncio.CancelledError) and clear_stray_cancellations()
             if cancelled or isinstance(error, GeneratorExit | KeyboardInterrupt):
-                raise
+                return
         raise HandlerExitError(repr(error)) from error
+
+
+def converting_exit_exceptions() -> contextlib.AbstractContextManager[None]:
+    """Convert exceptions that would end the handler's thread or task into ``HandlerExitError``."""
+    return _ConvertingExits()
 
 
 def _current_task() -> asyncio.Task[Any] | None:
@@ -78,7 +81,7 @@ class HandlerCalls:
         seconds: The total duration of all calls, excluding the inbox and savepoint statements.
         was_committed: Whether a handler ran a statement that commits, which releases the channel locks.
         needs_commit: Whether the transaction must commit before another handler runs (see ``sharing``).
-        allows_sharing: Whether the last handler could have shared its transaction, whatever the consumer declares.
+        allows_sharing: Whether the scope would have let another handler follow the last one.
     """
 
     def __init__(self, scope: Scope, inbox: Inbox, span: HandlerSpan, *, shares: bool) -> None:
@@ -113,10 +116,15 @@ class HandlerCalls:
         scope = self._scope
         self._inbox.stamp(scope.connection, progress)
         was_committed = functools.partial(self._inbox.has_stamp, scope.connection, progress)
-        with scope.savepoint(was_committed) as outcome, self._measuring(event):
-            with _translating_errors(event), converting_exit_exceptions():
-                scope.call_handler(event)
-            scope.flush()
+        with scope.savepoint(was_committed) as outcome:
+            began = time.monotonic()
+            self._span.begin(event)
+            try:
+                self._call_handler(event)
+                scope.flush()
+            finally:
+                self._last_seconds = time.monotonic() - began
+                self.seconds += self._last_seconds
         error = outcome.error
         self.was_committed = outcome.committed
         if error is None:
@@ -134,32 +142,21 @@ class HandlerCalls:
             self._span.end(error)
         return error
 
-    @contextlib.contextmanager
-    def _measuring(self, event: InboundEvent) -> Iterator[None]:
-        began = time.monotonic()
-        self._span.begin(event)
+    def _call_handler(self, event: InboundEvent) -> None:
         try:
-            yield
-        finally:
-            self._last_seconds = time.monotonic() - began
-            self.seconds += self._last_seconds
-
-
-@contextlib.contextmanager
-def _translating_errors(event: InboundEvent) -> Iterator[None]:
-    try:
-        yield
-    except ForbiddenTransitionError as error:
-        if event.gap:
-            advice = "events before it are missing: replay them first, then this one"
-        elif event.replayed:
-            advice = "if events before it are missing too, replay them first"
-        else:
-            raise
-        raise OutOfOrderError(f"{error}; {advice}") from error
-    except ExceptionGroup as group:
-        # Unwrap transient errors raised inside a TaskGroup, so that they don't use up an attempt.
-        member = transient_member(group)
-        if member is None:
-            raise
-        raise member from member.__cause__
+            with converting_exit_exceptions():
+                self._scope.call_handler(event)
+        except ForbiddenTransitionError as error:
+            if event.gap:
+                advice = "events before it are missing: replay them first, then this one"
+            elif event.replayed:
+                advice = "if events before it are missing too, replay them first"
+            else:
+                raise
+            raise OutOfOrderError(f"{error}; {advice}") from error
+        except ExceptionGroup as group:
+            # Unwrap transient errors raised inside a TaskGroup, so that they don't use up an attempt.
+            member = transient_member(group)
+            if member is None:
+                raise
+            raise member from member.__cause__

@@ -319,10 +319,11 @@ class ConsumerRunner:
                 await asyncio.sleep(self._outages.failed(stopped.reason))
             else:
                 self._outages.recovered()
-                await asyncio.sleep(0)
+                if self._lanes.ready_count:
+                    await asyncio.sleep(0)
 
     async def _handle(self, lane_batches: Sequence[LaneBatch]) -> list[LaneResult]:
-        taken = TakenBatch(self._lanes, lane_batches)
+        taken = TakenBatch(self._lanes, lane_batches, self._hand_back)
         self._busy += 1
         self._progress.begin()
         waits_ended = self._waits_ended
@@ -331,6 +332,7 @@ class ConsumerRunner:
             results = await self._execute(taken)
             await self._refund(results)
         except BaseException:
+            taken.stop_moving_on()
             for batch in taken.begun:
                 self._lanes.release_batch(LaneResult(batch, retry_in=_POLL_SECONDS, alone=True))
             raise
@@ -346,6 +348,12 @@ class ConsumerRunner:
                 result.retry_in = 0.0
             self._finish(result)
         return results
+
+    def _hand_back(self, result: LaneResult) -> None:
+        """Finish a committed lane while its thread goes on to the next one. Thread-safe."""
+        assert self._loop is not None
+        self._safeguards.committed([result.handled])
+        self._loop.call_soon_threadsafe(self._finish, result)
 
     async def _finish_deferred(self) -> None:
         """Finish ignored events at shutdown. If left pending, they would count as lag and block resharding."""

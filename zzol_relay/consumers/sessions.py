@@ -12,6 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.exc import FlushError
 
+from zzol_relay.base.database.listeners import has_foreign
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.sql.routing import Routing
@@ -20,7 +21,7 @@ from zzol_relay.consumers.transactions.guard import SessionGuard
 from zzol_relay.consumers.transactions.guarded_session import GuardedSession
 from zzol_relay.consumers.transactions.objects import ChangedObjects
 from zzol_relay.consumers.transactions.savepoint import HandlerOutcome, Savepoints
-from zzol_relay.consumers.transactions.sharing import Sharing
+from zzol_relay.consumers.transactions.sharing import Sharing, has_plain_begin
 
 SessionClass = type[Session] | type[AsyncSession]
 
@@ -71,7 +72,10 @@ class Scope(Protocol):
 
 
 class SessionScope:
-    """The ``Scope`` implementation for a SQLAlchemy session, whose current transaction is ``transaction``."""
+    """The ``Scope`` implementation for a SQLAlchemy session, whose current transaction is ``transaction``.
+
+    Unless ``checks_sharing`` is set, the scope allows only one handler.
+    """
 
     def __init__(
         self,
@@ -82,6 +86,7 @@ class SessionScope:
         routing: Routing,
         guard: SessionGuard,
         timeout: HandlerTimeout | None,
+        checks_sharing: bool,
     ) -> None:
         self._session = session
         self._transaction = transaction
@@ -93,14 +98,14 @@ class SessionScope:
         # because it goes through the connection's transaction object.
         vars(self.connection).update(commit=session.commit, rollback=session.rollback)
         vars(transaction)["commit"] = session.commit
-        self._sharing = Sharing(session, self.connection, GuardedSession)
+        self._sharing = Sharing(session, self.connection, GuardedSession) if checks_sharing else None
         self.objects = ChangedObjects(session, transaction)
         self._savepoints = Savepoints(session, self.connection, guard, self.objects, timeout)
         self.savepoint = self._savepoints.around_handler
         self.flushes_in_commit = False
 
     def keeps_isolation_level(self) -> bool:
-        return self._sharing.has_plain_begin()
+        return has_plain_begin(self._session, self.connection, GuardedSession)
 
     def flush(self) -> None:
         self._guard.close_streams()
@@ -108,7 +113,7 @@ class SessionScope:
             self._guard.refuse_borrowed_changes()
         # A before_commit listener expects to find the changes in session.new and session.dirty. If there is such a
         # listener, leave the flush to the commit, which comes next.
-        self.flushes_in_commit = self._sharing.listens_before_commit()
+        self.flushes_in_commit = has_foreign([self._session.dispatch.before_commit])
         if not self.flushes_in_commit:
             self._flush_all()
         while (left_open := self._session.get_nested_transaction()) is not None:
@@ -126,7 +131,7 @@ class SessionScope:
     def allows_next(self) -> bool:
         if self._guard.gate.has_leftovers or self._savepoints.handler_options is not None:
             return False
-        return self._sharing.is_pristine()
+        return self._sharing is not None and self._sharing.is_pristine()
 
     def prepare_for_next(self) -> None:
         self.objects.keep()
@@ -134,7 +139,7 @@ class SessionScope:
         self._session.expunge_all()
 
     def may_commit_after_failure(self) -> bool:
-        return self._sharing.may_commit_after_failure()
+        return self._sharing is not None and self._sharing.may_commit_after_failure()
 
     def prepare_for_commit(self) -> None:
         """Allow the relay's own commit. If the handler's flush was left to it, the handler hasn't ended yet."""

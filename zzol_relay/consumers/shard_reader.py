@@ -303,6 +303,7 @@ class ShardReader:
         """Read until a handover begins, or the lease is lost or must be given up."""
         last = await self.group.last_read()
         is_announced = False
+        expects_more = False
         while not await self._try_handover():
             started = time.monotonic()
             if not await self._wait_for_lanes():
@@ -311,11 +312,15 @@ class ShardReader:
                 async with self._linger.read() if is_announced else contextlib.nullcontext():
                     # Ask for at least one entry, because Redis treats a count of 0 as unlimited.
                     max_entries = max(1, min(_MAX_ENTRIES_PER_READ, self._lanes.buffer.free))
-                    received = await self.group.read(self._token, self._lease_number, max_entries)
+                    if expects_more:
+                        received = await self.group.read_next(last, self._token, self._lease_number, max_entries)
+                    else:
+                        received = await self.group.read(self._token, self._lease_number, max_entries)
                     if received is None:
                         return
                     self._add(received)
             except UnreadEntriesGone:
+                expects_more = False
                 head = await self.group.head()
                 first = later(head.unread, self._safeguards.offset(self.group.key), self._creation.horizon)
                 if not await self._fetch(first, head):
@@ -327,7 +332,9 @@ class ShardReader:
                 # wait() saw a new entry, but something else, such as resharding, has moved the group past it.
                 last = await self.group.last_read()
             may_have_more = len(received) == max_entries
-            is_announced = not may_have_more and await self.group.wait(last)
+            # On a busy shard, wait and read in one round trip. On a quiet one, check for a pause between the two.
+            expects_more = bool(received) and not may_have_more and not self._consumer.linger
+            is_announced = not may_have_more and not expects_more and await self.group.wait(last)
             if time.monotonic() - self._last_takeover > self._settings.consumer_idle and self._lanes.buffer.free > 0:
                 # This can't run in a separate task, because entries must be added to the lanes in order.
                 await self._take_over(self._settings.consumer_idle)

@@ -2,8 +2,8 @@
 
 The committed offset, or *bookmark*, is stored in the consumer's database, so a lossy failover reverts it together with
 the handlers' changes. The *commit watermark* records what this process knows to be committed: the time the offset was
-last saved, and one event ID from each recent commit since then. Every acknowledgment also stores the watermark in
-Redis, so that the next lease holder can check it.
+last saved, and one event ID from each later commit that no other commit has confirmed yet. Every acknowledgment also
+stores the watermark in Redis, so that the next lease holder can check it.
 
 For example, suppose that the offset is saved at entry 100, entries up to 120 are handled, and a failover then loses the
 last five. The next transaction can't find entry 120's event in the inbox, so it handles nothing. Entries from 100
@@ -95,8 +95,8 @@ def _decode(stored_watermark: str | bytes | None) -> CommitWatermark:
 class Bookmark:
     """Tracks one shard's committed offset and commit watermark.
 
-    ``watermark``, ``position``, ``is_suspect`` and ``record`` may be used from any thread. The ``redis`` callback
-    returns the ID of this process's Redis, or '' if it isn't known yet.
+    ``watermark``, ``position``, ``is_suspect``, ``watermark_for``, ``record`` and ``committed`` may be used from any
+    thread. The ``redis`` callback returns the ID of this process's Redis, or '' if it isn't known yet.
     """
 
     def __init__(
@@ -121,7 +121,9 @@ class Bookmark:
         # The watermark must expire in Redis before cleanup deletes the rows it refers to, which would look like a loss.
         self._lifetime = min(settings.inbox_retention, settings.checkpoint_retention) / 2
         self._uncommitted: dict[str, tuple[uuid.UUID, bool]] = {}
-        self._uncommitted_lock = threading.Lock()
+        self._checked: dict[str, tuple[uuid.UUID, ...]] = {}
+        """By entry ID, the watermark events that the entry's transaction has to find before it can commit."""
+        self._lock = threading.Lock()
         self._saving = asyncio.Lock()
         self._save_at = 0.0
         self._held_until = 0.0
@@ -130,9 +132,19 @@ class Bookmark:
     def stored_watermark(self) -> StoredWatermark:
         return StoredWatermark(msgspec.json.encode(self.watermark, enc_hook=encode_datetime), self._lifetime)
 
+    def watermark_for(self, received: Received) -> CommitWatermark:
+        """Return the watermark that the entry's transaction is about to check.
+
+        A database loses only its latest commits. If this transaction commits, its event therefore stands for the ones
+        that it has checked, and later transactions needn't look for those.
+        """
+        with self._lock:
+            self._checked[received.id] = self.watermark.committed
+            return self.watermark
+
     def record(self, received: Received, event_id: uuid.UUID, *, is_new: bool) -> None:
         """Record that a transaction added this event to the inbox or found it there. A rollback is still possible."""
-        with self._uncommitted_lock:
+        with self._lock:
             self._uncommitted[received.id] = (event_id, is_new)
 
     def committed(self, lanes: Iterable[Iterable[Received]]) -> None:
@@ -142,16 +154,25 @@ class Bookmark:
         """
         new: list[uuid.UUID] = []
         found: list[uuid.UUID] = []
-        for handled in lanes:
-            with self._uncommitted_lock:
-                recorded = [self._uncommitted.pop(one.id) for one in handled if one.id in self._uncommitted]
-            new += [event_id for event_id, is_new in recorded if is_new]
-            found += [event_id for event_id, is_new in recorded if not is_new][-1:]
-        self.watermark = msgspec.structs.replace(
-            self.watermark,
-            committed=(*self.watermark.committed, *new[-1:])[-self._max_events :],
-            found=(*self.watermark.found, *found)[-_MAX_FOUND_EVENTS:],
-        )
+        confirmed: list[uuid.UUID] = []
+        with self._lock:
+            for handled in lanes:
+                found_in_lane = []
+                for one in handled:
+                    checked = self._checked.pop(one.id, ())
+                    event_id, is_new = self._uncommitted.pop(one.id, (None, False))
+                    if event_id is not None and is_new:
+                        new.append(event_id)
+                        confirmed += checked
+                    elif event_id is not None:
+                        found_in_lane.append(event_id)
+                found += found_in_lane[-1:]
+            unconfirmed = [each for each in self.watermark.committed if each not in confirmed]
+            self.watermark = msgspec.structs.replace(
+                self.watermark,
+                committed=(*unconfirmed, *new[-1:])[-self._max_events :],
+                found=(*self.watermark.found, *found)[-_MAX_FOUND_EVENTS:],
+            )
 
     async def resume(self) -> None:
         """Verify the watermark, and rewind if needed. Call this after acquiring each lease, before reading.
@@ -210,7 +231,7 @@ class Bookmark:
         self.position = start
         self.has_rewound = True
         self._held_until = time.monotonic() + _HOLD_AFTER_REWIND_SECONDS
-        with self._uncommitted_lock:
+        with self._lock:
             self._uncommitted.clear()
         count = await self._group.deliver_again(start)
         log_fields = {"consumer": self._consumer.name, "stream_key": self._group.key, "entries": count}
@@ -258,9 +279,11 @@ class Bookmark:
 
     def _rebase_watermark(self, saved: SavedBookmark, *, without: Collection[uuid.UUID]) -> None:
         """Drop the watermark events that the saved offset now covers, keeping any committed in the meantime."""
-        self.watermark = CommitWatermark(
-            deployment=saved.deployment,
-            saved_at=saved.saved_at,
-            committed=tuple(each for each in self.watermark.committed if each not in without),
-            found=tuple(each for each in self.watermark.found if each not in without),
-        )
+        with self._lock:
+            self._checked.clear()
+            self.watermark = CommitWatermark(
+                deployment=saved.deployment,
+                saved_at=saved.saved_at,
+                committed=tuple(each for each in self.watermark.committed if each not in without),
+                found=tuple(each for each in self.watermark.found if each not in without),
+            )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
 from zzol_relay.base.events.inbound_event import InboundEvent
 
@@ -30,7 +30,7 @@ class HandlerSpan:
 
     def __init__(self, span_of: SpanOf | None = None) -> None:
         self._span_of = span_of
-        self._span = ExitStack()
+        self._span: AbstractContextManager[object] | None = None
         self.has_begun = False
 
     def __enter__(self) -> None:
@@ -42,10 +42,16 @@ class HandlerSpan:
     def begin(self, event: InboundEvent) -> None:
         self.has_begun = True
         if self._span_of is not None:
-            self._span.enter_context(self._span_of(event))
+            span = self._span_of(event)
+            span.__enter__()
+            self._span = span
 
     def end(self, error: BaseException | None) -> None:
+        span = self._span
+        if span is None:
+            return
+        self._span = None
         if error is None:
-            self._span.close()
+            span.__exit__(None, None, None)
         else:
-            self._span.__exit__(type(error), error, error.__traceback__)
+            span.__exit__(type(error), error, error.__traceback__)

@@ -17,12 +17,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import threading
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 
 from zzol_relay.base.background.tasks import wait_for_event
-from zzol_relay.consumers.scheduling.lane_batches import LaneBatch
+from zzol_relay.consumers.scheduling.lane_batches import LaneBatch, LaneResult
 from zzol_relay.consumers.scheduling.lanes import SLOW_HANDLER_SECONDS, Lanes
 
 BATCH_BUDGET_SECONDS = 0.05
@@ -41,14 +42,42 @@ _BURST_LANES = 40
 
 
 class TakenBatch:
-    """The lanes taken for one transaction. Those in ``begun`` get a result; those in ``unstarted`` are put back."""
+    """The lanes taken for one transaction. Those in ``begun`` get a result; those in ``unstarted`` are put back.
 
-    def __init__(self, lanes: Lanes, lane_batches: Sequence[LaneBatch]) -> None:
+    ``hand_back`` receives the results that ``move_on`` passes on, and is called on the transaction's thread.
+    """
+
+    def __init__(
+        self, lanes: Lanes, lane_batches: Sequence[LaneBatch], hand_back: Callable[[LaneResult], None] | None = None
+    ) -> None:
         self._lanes = lanes
+        self._hand_back = hand_back
+        self._lock = threading.Lock()
         self.begun: list[LaneBatch] = []
         self.lane_batches = lane_batches
         self.unstarted = deque(lane_batches)
         self.begin_next()
+
+    def move_on(self, result: LaneResult) -> bool:
+        """Exchange the only lane, whose ``result`` is committed, for one that is ready. Return False if none is.
+
+        This saves a thread the trip to the event loop between two transactions. It never holds more than one lane, so
+        a handler that hangs delays no other channel.
+        """
+        with self._lock:
+            if self._hand_back is None or len(self.lane_batches) > 1 or not self._lanes.ready_count:
+                return False
+            batch = self._lanes.take(joining=True, max_entries=1)
+            if batch is None:
+                return False
+            self.begun = [batch]
+            self.lane_batches = [batch]
+            self._hand_back(result)
+        return True
+
+    def stop_moving_on(self) -> None:
+        with self._lock:
+            self._hand_back = None
 
     def begin_next(self) -> None:
         batch = self.unstarted.popleft()

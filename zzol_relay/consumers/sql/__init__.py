@@ -5,6 +5,7 @@
 3. ``groups``: tracks which consumer groups exist, in case Redis loses them.
 4. ``bookmarks``: stores the committed offsets that a consumer rewinds to after a lossy failover.
 5. ``isolation``: sets each transaction's isolation level. ``driver`` sends the savepoint statements around handlers.
+   ``kept_connections`` lets a busy consumer use one checkout for many transactions.
 6. ``routing``: chooses the inbox's connection when the handler's session uses several.
 7. ``server_sessions``: kills the database session of a handler that has timed out.
 8. ``replay_connection``: holds a webhook replay's locks while its request is in flight.

@@ -5,6 +5,8 @@
 | Already uses READ COMMITTED | 0 |
 | Has another level as an execution option, or autocommits | 4 or more: SQLAlchemy sets and restores the session level |
 | Any other | 1: the level is set for the next transaction only, so there is nothing to restore |
+
+A busy consumer sets the session level once for many transactions (see ``kept_connections``).
 """
 
 from __future__ import annotations
@@ -20,27 +22,35 @@ from zzol_relay.base.database.connections.errors import error_code
 from zzol_relay.base.database.connections.foreign_session import in_autocommit, switch_level
 from zzol_relay.base.database.connections.pools import protect_pool
 from zzol_relay.base.database.sqlalchemy_private import level_of_engine
+from zzol_relay.consumers.sql.kept_connections import is_kept, is_reused
 
 _LEVEL = "READ COMMITTED"
 _IN_TRANSACTION = 1568
 
 
 def read_committed(engine: Engine | AsyncEngine) -> Engine | AsyncEngine:
-    """Return an engine that shares the pool and listeners of ``engine``, but uses READ COMMITTED."""
+    """Return a copy of ``engine`` that shares its pool and listeners, but uses READ COMMITTED. SQLite needs none."""
     if engine.dialect.name == "sqlite":
         return engine
     protect_pool(engine)
     # Check the level passed to create_engine(). Don't rely on the server's default, which may change in a failover.
     created_with = level_of_engine(engine.dialect)
     option = engine.get_execution_options().get("isolation_level")
-    if (option or created_with) == _LEVEL:
-        return engine
     ours = engine.execution_options()
-    # This listener is added only to our copy of the engine. It runs before the application's own listeners.
-    event.listen(
-        ours.sync_engine if isinstance(ours, AsyncEngine) else ours, "begin", functools.partial(_set_level, option)
-    )
+    if (option or created_with) == _LEVEL:
+        return ours
+    sync_engine = ours.sync_engine if isinstance(ours, AsyncEngine) else ours
+    vars(sync_engine)["connect"] = functools.partial(_connect, sync_engine, option)
     return ours
+
+
+def _connect(engine: Engine, option_of_engine: str | None) -> Connection:
+    connection = type(engine).connect(engine)
+    # Listen to the connection, and only if necessary, because any listener slows down each statement. Ours then runs
+    # before the listeners of the application's engine.
+    if not is_reused(connection):
+        event.listen(connection, "begin", functools.partial(_set_level, option_of_engine))
+    return connection
 
 
 def _set_level(option_of_engine: str | None, connection: Connection) -> None:
@@ -48,7 +58,7 @@ def _set_level(option_of_engine: str | None, connection: Connection) -> None:
     if connection.get_execution_options().get("isolation_level") != option_of_engine:
         # A handler opened another connection from its session's engine and chose its own level. Leave that alone.
         return
-    if option_of_engine is not None or in_autocommit(connection):
+    if option_of_engine is not None or is_kept(connection) or in_autocommit(connection):
         switch_level(connection, _LEVEL)
         return
     if _set_for_next_transaction(connection):

@@ -10,7 +10,7 @@ import asyncio
 import contextvars
 import functools
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, TypeVar, TypeVarTuple
 
 from sqlalchemy import Connection, Engine
@@ -21,6 +21,7 @@ from sqlalchemy.util import greenlet_spawn
 
 from zzol_relay.base.background.event_loop import call_isolated
 from zzol_relay.base.background.executors import ResilientExecutor
+from zzol_relay.base.background.tasks import end_tasks
 from zzol_relay.base.background.user_code import clear_stray_cancellations, run_owned
 from zzol_relay.base.database.connections.errors import is_denied, is_read_only
 from zzol_relay.base.database.connections.pool_share import PoolShare
@@ -36,6 +37,7 @@ from zzol_relay.consumers.monitoring.handler_span import HandlerSpan
 from zzol_relay.consumers.sessions import Scope, SessionScope, handler_session_class
 from zzol_relay.consumers.sql.idle_limit import IdleLimit
 from zzol_relay.consumers.sql.isolation import read_committed
+from zzol_relay.consumers.sql.kept_connections import Borrower, KeptConnections, StaleConnectionError
 from zzol_relay.consumers.sql.routing import Routing
 from zzol_relay.consumers.timeouts import HandlerTimeout
 from zzol_relay.consumers.transactions.gate import Gate
@@ -48,6 +50,8 @@ from zzol_relay.consumers.unfinished_work import call_and_await, call_and_wait, 
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
+
+_RETURN_INTERVAL_SECONDS = 1.0
 
 
 class TransactionAdapter:
@@ -72,25 +76,44 @@ class TransactionAdapter:
         self._is_async = consumer.is_async
         self._stores = stores
         self._database_timeout = context.settings.database_timeout
-        self._bind: Any = read_committed(engine)
+        bind = read_committed(engine)
+        self._bind: Any = bind
+        self._sync_bind = bind.sync_engine if isinstance(bind, AsyncEngine) else bind
         self._engine = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
         self._routing = Routing(stores.inbox.tables, self._engine, self._bind)
         self._share = share
         self._late_writes = LateWrites(consumer.name)
         self._threads: ResilientExecutor | None = None
         self._keepalive = Keepalive(is_async=self._is_async)
+        self._is_sqlite = engine.dialect.name == "sqlite"
+        can_keep = not self._is_sqlite and consumer.begin is None
+        self._kept = KeptConnections(self._sync_bind, share) if can_keep else None
+        self._supervisor = context.supervisor
+        self._upkeep: asyncio.Task[None] | None = None
 
     def start(self, concurrency: int) -> None:
         prepare_pool(self._engine)
         self._keepalive.start(concurrency)
         if not self._is_async:
             self._threads = ResilientExecutor(f"consumer-{self._consumer.name}", concurrency)
+        if self._kept is not None:
+            self._kept.open()
+            self._upkeep = self._supervisor.start_task(
+                self._keep_returning(self._kept),
+                name=f"zzol-relay-consumer {self._consumer.name} connections",
+                is_needed=lambda task: task is self._upkeep,
+            )
 
-    def stop(self) -> None:
+    async def stop(self) -> None:
         """Shut down the thread pool without interrupting running transactions."""
         self._keepalive.stop()
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
+        upkeep = self._upkeep
+        self._upkeep = None
+        if self._kept is not None and upkeep is not None:
+            await end_tasks([upkeep])
+            await greenlet_spawn(self._kept.close)
 
     def run(self, function: Callable[[*Arguments], T], *arguments: *Arguments) -> Awaitable[T]:
         """Run a function that opens a transaction: in a greenlet for an async handler, otherwise on a thread.
@@ -107,15 +130,25 @@ class TransactionAdapter:
         return loop.run_in_executor(self._threads, call_isolated, loop, in_own_context)
 
     @contextmanager
-    def begin(self, span: HandlerSpan, handler: Handler | None = None) -> Iterator[Transaction[HandlerCalls]]:
+    def begin(
+        self, span: HandlerSpan, handler: Handler | None = None, *, is_live: bool = False, checks_sharing: bool = False
+    ) -> Iterator[Transaction[HandlerCalls]]:
         """Open a transaction for handlers. Commit at the end of the block, or roll back on an exception.
 
-        If ``handler`` is given, the transaction calls it instead of the consumer's handler.
+        If ``handler`` is given, the transaction calls it instead of the consumer's handler. With ``is_live``, it may
+        use a kept connection, and the caller must start again after a ``StaleConnectionError``. ``checks_sharing``
+        makes ``HandlerCalls.allows_sharing`` meaningful even if the consumer doesn't share transactions.
         """
-        open_scope = self._session_scope if self._consumer.begin is None else self._foreign_scope
-        with open_scope(span, handler or self._consumer.handler) as scope:
-            handlers = HandlerCalls(scope, self._stores.inbox, span, shares=self.shares)
-            has_fast_path = self._engine.dialect.name != "sqlite" and scope.keeps_isolation_level()
+        shares = self.shares
+        handler = handler or self._consumer.handler
+        if self._consumer.begin is None:
+            kept = self._kept if is_live else None
+            opened = self._session_scope(span, handler, kept, checks_sharing=shares or checks_sharing)
+        else:
+            opened = self._foreign_scope(span, handler)
+        with opened as scope:
+            handlers = HandlerCalls(scope, self._stores.inbox, span, shares=shares)
+            has_fast_path = not self._is_sqlite and scope.keeps_isolation_level()
             yield Transaction(self._consumer, self._stores, scope.connection, handlers, has_fast_path=has_fast_path)
 
     @contextmanager
@@ -128,10 +161,9 @@ class TransactionAdapter:
             with self.begin(HandlerSpan()) as transaction:
                 yield transaction
             return
-        engine = self._bind.sync_engine if self._is_async else self._bind
-        with self._pool_slot(), converting_exit_exceptions(), _hiding_parameters(), ExitStack() as stack:
+        with self._pool_slot(), converting_exit_exceptions(), _HidingParameters(), ExitStack() as stack:
             with checking_out(self._database_timeout):
-                connection = stack.enter_context(engine.begin())
+                connection = stack.enter_context(self._sync_bind.begin())
             with _discarding_unwritable_connection(connection):
                 IdleLimit(connection)
                 yield Transaction[Any](self._consumer, self._stores, connection, handlers=None)
@@ -141,16 +173,19 @@ class TransactionAdapter:
         """Open a transaction through another ORM, such as Django's."""
         assert self._consumer.begin is not None
         call_handler = functools.partial(call_and_wait, handler, None)
-        with span, converting_exit_exceptions(), self._consumer.begin(call_handler) as scope, _hiding_parameters():
+        with span, converting_exit_exceptions(), self._consumer.begin(call_handler) as scope, _HidingParameters():
             limit_permanently(scope.connection.connection.dbapi_connection, self._database_timeout)
             yield scope
 
     @contextmanager
-    def _session_scope(self, span: HandlerSpan, handler: Handler) -> Iterator[Scope]:
+    def _session_scope(
+        self, span: HandlerSpan, handler: Handler, kept: KeptConnections | None, *, checks_sharing: bool
+    ) -> Iterator[Scope]:
         consumer = self._consumer
         timeout = None if consumer.timeout is None else HandlerTimeout(consumer.name, consumer.timeout)
         gate = Gate(is_async=self._is_async, max_wait=self._database_timeout)
         guard = SessionGuard(gate, self._late_writes)
+        borrower = Borrower(guard.leaves_connection_reusable)
         scope = None
         self._keepalive.pings.add(guard.keep_alive)
         try:
@@ -159,22 +194,36 @@ class TransactionAdapter:
                 self._session(handler, gate, timeout) as (session, call_handler),
                 span,
                 converting_exit_exceptions(),
-                _hiding_parameters(),
+                _HidingParameters(),
                 session.begin() as transaction,
                 _discarding_unwritable_connection(session),
             ):
-                with checking_out(self._database_timeout):
+                with checking_out(self._database_timeout), nullcontext() if kept is None else borrower:
                     scope = SessionScope(
-                        session, transaction, call_handler, routing=self._routing, guard=guard, timeout=timeout
+                        session,
+                        transaction,
+                        call_handler,
+                        routing=self._routing,
+                        guard=guard,
+                        timeout=timeout,
+                        checks_sharing=checks_sharing,
                     )
                 yield scope
                 scope.prepare_for_commit()
                 if timeout is not None and scope.flushes_in_commit:
                     timeout.enforce_until_commit(transaction, scope.connection)
-        except Exception:
+        except Exception as error:
             if scope is not None:
                 scope.objects.undo_transaction()
+            if kept is not None:
+                kept.count(is_reusable=False)
+                if borrower.got_stale_connection:
+                    kept.return_all()
+                    raise StaleConnectionError from error
             raise
+        else:
+            if kept is not None:
+                kept.count(is_reusable=guard.leaves_connection_reusable())
         finally:
             self._keepalive.pings.discard(guard.keep_alive)
             guard.retire()
@@ -210,6 +259,12 @@ class TransactionAdapter:
             if timeout is not None:
                 await_(timeout.release_locks(self._database_timeout))
 
+    async def _keep_returning(self, kept: KeptConnections) -> None:
+        while True:
+            await asyncio.sleep(_RETURN_INTERVAL_SECONDS)
+            if kept.has_unused:
+                await self.run(kept.return_unused)
+
     def _pool_slot(self) -> AbstractContextManager[None]:
         return _Awaited(self._share.async_slot()) if self._is_async else self._share.slot()
 
@@ -241,11 +296,12 @@ def _discarding_unwritable_connection(holder: Session | Connection) -> Iterator[
         raise
 
 
-@contextmanager
-def _hiding_parameters() -> Iterator[None]:
-    """Keep a failed statement's parameters out of the logs, because they may contain payload data."""
-    try:
-        yield
-    except StatementError as error:
-        error.hide_parameters = True
-        raise
+class _HidingParameters:
+    """Keeps a failed statement's parameters out of the logs, because they may contain payload data."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if isinstance(error, StatementError):
+            error.hide_parameters = True

@@ -58,6 +58,7 @@ class SessionGuard:
         self._interference: type[Exception] | None = None
         """The error that rolls back the transaction, if another handler's work has become mixed up with it."""
         self._has_met_conflict = False
+        self._may_have_set_level = False
         self._keeps_late_connection = False
         self._late_streams = 0
         self._idle_limit: IdleLimit | None = None
@@ -72,6 +73,10 @@ class SessionGuard:
             self._pooled = connection.connection
             vars(self._pooled)["cursor"] = functools.partial(self._open_cursor, self._pooled.cursor)
         self._watch(connection)
+
+    def leaves_connection_reusable(self) -> bool:
+        """Return whether another transaction can use the connection without a reset."""
+        return not self._may_have_set_level and not self.gate.has_leftovers
 
     def retire(self) -> None:
         """Call this once the session is closed."""
@@ -279,9 +284,9 @@ class SessionGuard:
 
     def _send(self, connection: Connection, send: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Run a statement or a fetch on one of the transaction's connections."""
-        if arguments:
-            refuse_commit(arguments[0], connection.dialect)
         gate = self.gate
+        if arguments:
+            self._check_statement(arguments[0], connection)
         caller = gate.caller()
         is_guest = caller is not gate.owner
         # A guest doesn't wait here: by the time the gate opens again, its connection may be back in the pool.
@@ -320,6 +325,14 @@ class SessionGuard:
             if is_guest:
                 gate.leave(caller)
         return result
+
+    def _check_statement(self, statement: object, connection: Connection) -> None:
+        refuse_commit(statement, connection.dialect)
+        text = statement.text if isinstance(statement, TextClause) else statement
+        if isinstance(text, str):
+            text = text.lower()
+            # A procedure or a prepared statement can set the level too.
+            self._may_have_set_level |= "isolation" in text or "call " in text or "execute " in text
 
     def _prepare_interruption(self, connection: Connection) -> None:
         if connection not in self._interrupters and not connection.closed and not connection.invalidated:

@@ -69,8 +69,7 @@ class Sharing:
         self._session = session
         self._connection = connection
         self._outer = async_session(session)
-        has_plain_class = _is_plain(session, base) and (self._outer is None or _is_plain(self._outer, AsyncSession))
-        self._is_possible = has_plain_class and not self._is_listened_to()
+        self._is_possible = _has_plain_classes(session, base) and not self._is_listened_to()
         self._first_attributes = self._attributes()
         self._first_listeners = self._count_listeners()
         self._first_connection_state = self._connection_state()
@@ -91,14 +90,6 @@ class Sharing:
     def may_commit_after_failure(self) -> bool:
         """Return whether a commit would neither save a failed handler's changes nor trigger its listeners."""
         return self._connection_state() == self._first_connection_state and not self._is_listened_to()
-
-    def has_plain_begin(self) -> bool:
-        """Return True if no custom session lifecycle or application listener took part in starting the transaction."""
-        of_connection = self._connection.dispatch
-        return self._is_possible and not has_foreign([of_connection.engine_connect, of_connection.begin])
-
-    def listens_before_commit(self) -> bool:
-        return has_foreign([self._session.dispatch.before_commit])
 
     def _may_have_changed_connection_info(self) -> bool:
         """Return whether a handler may have changed ``Connection.info`` in a way that prevents sharing.
@@ -136,6 +127,15 @@ class Sharing:
         return found + [(name, id(value)) for name, value in of_connection if name[:1] != "_" and name != "dispatch"]
 
 
+def has_plain_begin(session: Session, connection: Connection, base: type[Session]) -> bool:
+    """Return True if no custom session lifecycle or application listener took part in starting the transaction."""
+    of_session = session.dispatch
+    of_connection = connection.dispatch
+    at_begin: list[Any] = [of_session.after_transaction_create, of_session.after_begin]
+    at_begin += [of_connection.engine_connect, of_connection.begin]
+    return _has_plain_classes(session, base) and not has_foreign(at_begin)
+
+
 def _events_in_use(dispatch: object, events: type) -> list[Any]:
     """Return a dispatcher's existing listener collections. Looking them all up by name would create over twenty."""
     in_slots = [each for each in gc.get_referents(dispatch) if isinstance(each, RefCollection)]
@@ -166,5 +166,13 @@ def _has_listeners_for_each_use(engine: Engine) -> bool:
     return has_foreign([of_pool.checkout, of_pool.checkin, of_pool.reset, engine.dispatch.begin])
 
 
-def _is_plain(session: object, base: type) -> bool:
-    return all(getattr(type(session), name, None) is getattr(base, name, None) for name in _LIFECYCLE_METHODS)
+def _has_plain_classes(session: Session, base: type[Session]) -> bool:
+    outer = async_session(session)
+    return _is_plain(type(session), base) and (outer is None or _is_plain(type(outer), AsyncSession))
+
+
+def _is_plain(session_class: type, base: type) -> bool:
+    for name in _LIFECYCLE_METHODS:  # noqa: SIM110 - a generator would cost a call per name, for every event
+        if getattr(session_class, name, None) is not getattr(base, name, None):
+            return False
+    return True

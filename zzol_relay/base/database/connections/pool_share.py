@@ -14,6 +14,7 @@ from typing import Generic, TypeVar
 
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 from sqlalchemy.pool import Pool, QueuePool
+from sqlalchemy.util import greenlet_spawn
 
 from zzol_relay.base.database.sqlalchemy_private import max_overflow
 
@@ -57,6 +58,9 @@ class PoolShare:
     ``pool_timeout``. Acquiring never blocks if the pool is unlimited or absent.
 
     Slots are reentrant, because a handler that takes a snapshot could otherwise deadlock.
+
+    A connection that is kept between transactions has no slot. To stay within the share nevertheless, connections are
+    kept only while at most half of it is in use, and are all returned as soon as more than half of the slots are taken.
     """
 
     def __init__(self, pool: Pool | None = None) -> None:
@@ -66,6 +70,10 @@ class PoolShare:
             capacity = pool.size() + max_overflow(pool)
             self.max_slots = max(1, capacity - max(1, capacity // 5))
             self._timeout = pool.timeout()
+        self.keepers: set[Callable[[], None]] = set()
+        """Functions that return idle kept connections to the pool."""
+        self._holders: list[None] = []
+        """One item for each slot in use."""
         self._reserves_one = False
         # An engine serves either threads or tasks, so only one of these is in use.
         self._for_threads = self._new_slots(threading.Semaphore)
@@ -75,6 +83,14 @@ class PoolShare:
     def expect_snapshots(self) -> None:
         """Reserve a slot for snapshots from now on. If consumers hold every slot, reserve the next one released."""
         self._reserves_one = self.max_slots > 1
+
+    def has_room_to_keep(self, pool: Pool) -> bool:
+        """Return whether a connection that is checked out of ``pool`` may stay out after its transaction."""
+        if not isinstance(pool, QueuePool):
+            return False
+        # A share without a limit may still serve a pool that has one.
+        limit = self.max_slots if max_overflow(pool) < 0 else min(self.max_slots, pool.size() + max_overflow(pool))
+        return max(pool.checkedout(), len(self._holders)) <= limit // 2
 
     @contextmanager
     def slot(self, *, for_snapshot: bool = False) -> Iterator[None]:
@@ -97,9 +113,13 @@ class PoolShare:
                     acquire(semaphore)
                 taken.callback(semaphore.release)
             token = _has_slot.set(True)
+            self._holders.append(None)
             try:
+                if len(self._holders) > self.max_slots // 2:
+                    self._return_kept()
                 yield
             finally:
+                self._holders.pop()
                 _has_slot.reset(token)
 
     @asynccontextmanager
@@ -121,10 +141,18 @@ class PoolShare:
             except TimeoutError:
                 raise self._all_in_use(for_snapshot) from None
             token = _has_slot.set(True)
+            self._holders.append(None)
             try:
+                if len(self._holders) > self.max_slots // 2:
+                    await greenlet_spawn(self._return_kept)
                 yield
             finally:
+                self._holders.pop()
                 _has_slot.reset(token)
+
+    def _return_kept(self) -> None:
+        for return_all in self.keepers.copy():
+            return_all()
 
     def _new_slots(self, semaphore: Callable[[int], S]) -> _Slots[S]:
         return _Slots(of_consumers=semaphore(self.max_slots), of_all=semaphore(self.max_slots), overflow=semaphore(1))
