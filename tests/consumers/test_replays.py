@@ -47,14 +47,13 @@ def test_after_a_loss_consumers_apply_what_they_missed_and_ignore_the_rest(
     consume(relay, *both)
     relay.start()
     record(relay, engine, [order("A", 6)])
-    wait_until(lambda: relay.run_once() == 0 and effects.of("shipping") == [1, 2, 6])
+    wait_until(lambda: relay.run_once() == 0 and effects.of("shipping") == [1, 2, 3, 4, 5, 6])
     wait_until(lambda: effects.of("billing") == [1, 2, 3, 4, 5, 6])
 
     env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}
     assert run_cli("republish", "--since", "2h", "--yes", **env).code == 0
-    wait_until(lambda: effects.of("shipping") == [1, 2, 6, 3, 4, 5])
-    wait_until(lambda: group_is_done(redis_client, "billing"))
-    assert effects.of("billing") == [1, 2, 3, 4, 5, 6]
+    wait_until(lambda: all(group_is_done(redis_client, name) for name in both))
+    assert effects.of("billing") == effects.of("shipping") == [1, 2, 3, 4, 5, 6]
 
 
 def test_a_replay_handles_events_again_unless_they_were_applied(engine, start_consumer, redis_client, effects):

@@ -66,7 +66,7 @@ _CONSUMED: dict[str, TableNeeds] = {
     },
 }  # fmt: skip
 _GROUPS = frozenset({
-    "xreadgroup", "xack", "xautoclaim", "xclaim", "xpending", "xgroup|create", "xgroup|delconsumer", "xinfo|groups",
+    "xreadgroup", "xack", "xclaim", "xpending", "xgroup|create", "xgroup|delconsumer", "xinfo|groups",
     "xinfo|consumers", "del", "zadd", "zrange", "zrem", "zremrangebyscore",
 })  # fmt: skip
 _BLOCKS = frozenset({"hdel", "hlen", "zadd", "zrange", "zrem"})
