@@ -29,11 +29,12 @@ def bench(
         float,
         typer.Option(
             min=0,
-            help="Duration of adapters, arena, dashboard, end_to_end, fanout, game, taps and writers. 0: default.",
+            help="Duration of adapters, arena, dashboard, end_to_end, fanout, game, idle_relay, taps and writers."
+            " 0: default.",
         ),
     ] = 0,
     events: Annotated[
-        int, typer.Option(min=0, help="Event count for cleanup, consume, dashboard and memory. 0: default.")
+        int, typer.Option(min=0, help="Event count for cleanup, consume, dashboard, memory and replays. 0: default.")
     ] = 0,
     baseline: Annotated[str, typer.Option(help="The Git commit that the game benchmark compares against.")] = "",
     delay_ms: Annotated[

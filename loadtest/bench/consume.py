@@ -4,7 +4,7 @@ The results also include the CPU time per event under several loads, measured by
 
 ``consume`` takes about five minutes, and fails if any event is lost, duplicated or reordered. It first times how fast
 the relay's consumer (``relay``, and ``shared`` with shared transactions) and a handwritten loop (``bare``) clear a
-backlog of ``--events`` events. It also times those events as replayed dead letters.
+backlog of ``--events`` events.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
-from typing import Any, Literal
+from typing import Any
 
 import msgspec
 import orjson
@@ -33,7 +33,7 @@ from zzol_relay.base.events.event import entry_fields
 from zzol_relay.base.redis.keys import stream_key
 from zzol_relay.telemetry import ConsumerHandled
 
-__all__ = ["BENCHMARK"]
+__all__ = ["BENCHMARK", "Backlog", "save_result"]
 
 _KEY = stream_key("zzol", "results", 0)
 _GROUP = "results"
@@ -41,7 +41,7 @@ _READ = 200
 _CHANNELS = 100
 
 
-class _Backlog:
+class Backlog:
     """A stream with ``events`` entries, spread round-robin over some rooms."""
 
     def __init__(self, engine: Engine, tables: Tables, redis_url: str, events: int) -> None:
@@ -65,13 +65,13 @@ class _Backlog:
             pipeline.xadd(_KEY, fields)
         pipeline.execute()
 
-    def reset_as_replays(self, channels: int) -> None:
+    def reset_as_replays(self) -> None:
         """Store the events as dead letters that an operator has replayed."""
         self._clear()
         now = datetime.now(UTC).replace(tzinfo=None)
         inbox_rows = []
         dead_letters = []
-        for number, (event, fields) in enumerate(self._entries(channels)):
+        for number, (event, fields) in enumerate(self._entries(_CHANNELS)):
             assert event.event_id is not None
             row = {
                 "consumer": _GROUP,
@@ -145,7 +145,7 @@ def _as_bytes(value: str | bytes) -> bytes:
     return value.encode() if isinstance(value, str) else value
 
 
-def _handle(session: Session, event: InboundEvent) -> None:
+def save_result(session: Session, event: InboundEvent) -> None:
     assert event.event_id is not None
     session.execute(
         text("INSERT INTO bench_result (event_id, room, round, winner) VALUES (:event_id, :room, :round, :winner)"),
@@ -214,34 +214,9 @@ class _BareConsumer:
                 last = session.execute(self._lock, key).scalar_one()
             if event.sequence <= last or session.execute(self._find, key).first():
                 return
-            _handle(session, event)
+            save_result(session, event)
             session.execute(self._remember, key)
             session.execute(self._advance, key)
-
-
-def _replay_rate(services: Services, backlog: _Backlog, channels: int, on_replay: Literal["apply", "decline"]) -> float:
-    """Return dead letters replayed per second, timed from relay startup to the last handler call."""
-    backlog.reset_as_replays(channels)
-    left = backlog.events
-    finished = threading.Event()
-    settings = Settings.load({}, redis_url=services.redis_url)
-    relay = Relay(services.engine, [Stream(name="results", groups=True)], settings=settings, worker=False)
-
-    @relay.consumer(_GROUP, stream="results", on_replay=on_replay)
-    def handle(session: Session, event: InboundEvent) -> None:
-        nonlocal left
-        _handle(session, event)
-        left -= 1
-        if not left:
-            finished.set()
-
-    started = time.perf_counter()
-    with relay:
-        finished.wait(120 + backlog.events / 50)
-        seconds = time.perf_counter() - started
-    if backlog.results() != backlog.events:
-        raise RuntimeError(f"the consumer has replayed {backlog.results()} of {backlog.events} dead letters")
-    return backlog.events / seconds
 
 
 def _run(services: Services, options: Options) -> Results:
@@ -249,7 +224,7 @@ def _run(services: Services, options: Options) -> Results:
     rounds = options.rounds or options.choose(1, 3)
     engine = services.engine
     tables = create_tables(engine)
-    backlog = _Backlog(engine, tables, services.redis_url, options.events or options.choose(120, 3_000))
+    backlog = Backlog(engine, tables, services.redis_url, options.events or options.choose(120, 3_000))
     bare = _BareConsumer(engine, tables, services.redis_url)
     settings = Settings.load({}, redis_url=services.redis_url)
 
@@ -280,7 +255,7 @@ def _run(services: Services, options: Options) -> Results:
 
         streams = [Stream(name="results", groups=True)]
         relay = Relay(engine, streams, settings=settings, worker=False, observers=[observe])
-        relay.consumer(_GROUP, stream="results", own_transaction=own_transaction)(_handle)
+        relay.consumer(_GROUP, stream="results", own_transaction=own_transaction)(save_result)
         started = time.perf_counter()
         with relay:
             if not finished.wait(120):
@@ -294,8 +269,6 @@ def _run(services: Services, options: Options) -> Results:
             "bare": rate(with_bare_consumer),
             "relay": rate(with_relay),
             "shared": rate(lambda: with_relay(own_transaction=False)),
-            "replays": lambda: _replay_rate(services, backlog, _CHANNELS, "apply"),
-            "replays_one_channel": lambda: _replay_rate(services, backlog, 1, "decline"),
         },
         rounds=rounds,
         warmup=options.choose(0, 1),
@@ -323,7 +296,6 @@ def _run(services: Services, options: Options) -> Results:
         figures={
             "per_s": variants["relay"]["per_s"],
             "bare_per_s": variants["bare"]["per_s"],
-            "replays_to_bare": round(median_ratio(rates["replays"], rates["bare"]), 2),
         },
     )
 
@@ -336,8 +308,6 @@ BENCHMARK = Benchmark(
         "bare": f"a loop: XREADGROUP of {_READ}, a transaction an event (checkpoint, inbox, handler, checkpoint), XACK",
         "relay": "relay.consumer with its defaults",
         "shared": "relay.consumer with own_transaction=False",
-        "replays": "the same events as replayed dead letters, a transaction each",
-        "replays_one_channel": 'the replays in one channel, with on_replay="decline"',
         **consume_cpu.VARIANTS,
     },
     second_table=tuple(consume_cpu.VARIANTS),

@@ -38,7 +38,7 @@ def test_an_undeclared_type_is_a_dead_letter_again(engine, start_consumer, effec
     add_replays(engine, [("A", 2)], type="refunded")
     add_replays(engine, [("B", 1)])
     relay = start_consumer(declare=OLD_RELEASE)
-    wait_until(lambda: effects.of("B"))
+    wait_for_statuses(engine, "DEAD_LETTER", "DONE")
     (letter,) = relay.consumer_dead_letters.list()
     assert "does not handle refunded in version 1" in letter.last_error
     relay.stop()
@@ -52,6 +52,7 @@ def test_an_undeclared_type_is_a_dead_letter_again(engine, start_consumer, effec
 def test_with_leave_its_channel_waits_for_a_discard_or_a_newer_release(engine, start_consumer, effects):
     old = start_consumer(declare=OLD_RELEASE | {"unknown": "leave"})
     wait_until(lambda: effects.of("B"))
+    wait_until(old.retries.list)
     assert effects.of("A") == []
     (retry,) = old.retries.list()
     assert "waits for a release that knows order.paid in version 2" in retry.last_error
@@ -90,8 +91,9 @@ def test_what_costs_a_live_event_no_attempt_lets_a_replay_wait(cause, engine, st
     add_replays(engine, [("A", 1), ("A", 2), ("B", 1)])
     relay = start_consumer(handler, declare={"upcast": upcast})
     wait_until(lambda: effects.of("B"))
+    wait_until(relay.retries.list)
     assert effects.of("A") == []
-    assert relay.retries.discard([relay.retries.list()[0].id]) == 1
+    wait_until(lambda: relay.retries.discard([relay.retries.list()[0].id]))
     wait_until(lambda: effects.of("A") == [2])
 
 
@@ -167,7 +169,7 @@ def test_a_replay_is_declined_after_a_newer_one_of_the_outbox(engine, start_cons
     relay.dead_letters.replay(DeadLetterFilter())
     wait_until(lambda: relay.run_once() == 0 and effects.count())
     add_replays(engine, [("A", 1), ("B", 1)])
-    wait_until(lambda: effects.of("B"))
+    wait_for_statuses(engine, "DEAD_LETTER", "DONE")
     assert effects.of("A") == [3]
 
 
@@ -229,9 +231,9 @@ def test_no_second_process_runs_a_replay_whose_failure_is_being_stored(engine, s
 
     monkeypatch.setattr(DeadLetterQueue, "fail", fail_slowly)
     add_replays(engine, [("A", 1), ("B", 1)])
-    first = start_consumer(handler)
+    first = start_consumer(handler, consumer_concurrency=1)
     assert is_storing.wait(MAX_WAIT)
-    start_consumer(handler)
+    start_consumer(handler, consumer_concurrency=1)
     wait_for_statuses(engine, "DEAD_LETTER", "DONE")
     assert calls == ["A", "B"]
 

@@ -99,19 +99,21 @@ def replayed(start_consumer, redis_client):
 
 
 @pytest.mark.extended
-def test_a_replay_that_crashes_three_processes_is_a_dead_letter_again(
+def test_a_replay_that_crashes_three_processes_alone_is_a_dead_letter_again(
     replayed, start_consumer, effects, run_child, child_env
 ):
-    replayed("A")
-    for _ in range(3):
+    """B runs beside A in the first crash, which counts for neither."""
+    replayed("A", "B")
+    for _ in range(4):
         crash(run_child, child_env)
     relay = start_consumer()
-    wait_until(lambda: effects.count() or relay.facts.of(ConsumerDeadLettered))
+    relay.facts.wait_for(ConsumerDeadLettered)
+    effects.wait_for(1)
     (dead,) = relay.consumer_dead_letters.list()
-    assert (effects.count(), "begun 3 times and never finished" in dead.last_error) == (0, True)
+    assert "begun 3 times and never finished" in dead.last_error
 
     relay.consumer_dead_letters.replay(DeadLetterFilter())
-    effects.wait_for(1)
+    effects.wait_for(2)
 
 
 @pytest.mark.extended

@@ -89,7 +89,7 @@ def test_waits_beyond_the_limit_are_forgotten_and_keep_their_order(engine, start
     monkeypatch.setattr(replay_queue, "_MAX_WAITS", 1)
     add_replays(engine, [("A", 1), ("B", 1), ("B", 2), ("C", 2)])
     ready = {2}
-    start_consumer(waiting_unless(ready, 3600))
+    start_consumer(waiting_unless(ready, 3600), consumer_concurrency=1)
     wait_until(lambda: effects.of("C"))
     ready.add(1)
     wait_until(lambda: effects.all() == [("C", 2), ("B", 1), ("B", 2)])

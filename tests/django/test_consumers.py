@@ -50,7 +50,7 @@ def handle_five(project, redis_client, engine):
             return step() if event.data == 3 and calls[3] == 1 else None
 
         add_numbers(redis_client, "A", range(1, 6))
-        relay = start(handler, own_transaction=False)
+        relay = start(handler, own_transaction=False, on_replay="apply")
         wait_until(lambda: group_is_done(redis_client), timeout=30)
         announced = [name for name in done if name >= "3"]
         assert (names(engine), called_back) == (done, announced)

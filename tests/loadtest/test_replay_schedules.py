@@ -22,6 +22,7 @@ from loadtest.schedules.steps import (
     Start,
     Wait,
 )
+from zzol_relay.base.database.job_items import Outcome
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.scheduling.drain import ShardDrain
 from zzol_relay.consumers.shard_reader import ShardReader
@@ -132,7 +133,7 @@ def test_a_replay_that_is_not_declined_is_found(servers, monkeypatch):
 @pytest.mark.release
 def test_a_replay_that_is_done_without_its_handler_is_found(servers, monkeypatch):
     def only_finish(transaction, dead, *_):
-        transaction._stores.dead_letters.finish(transaction.connection, dead)
+        transaction._stores.dead_letters.finish(transaction.connection, [(dead, Outcome.SUCCEEDED)])
 
     monkeypatch.setattr(Transaction, "replay", only_finish)
     assert kinds_found(servers, CASES["a discard"]) == {"not consumed"}

@@ -25,7 +25,6 @@ from zzol_relay.base.deployment.sql.heartbeat import Failing
 from zzol_relay.consumers.failures.operator_actions import OperatorActions
 from zzol_relay.consumers.sql.dead_letter_queue import DeadLetterQueue, PendingReplay, Replay
 
-_UNORDERED_LANES = 64
 _MAX_BUSY_CHANNELS = 10_000
 _MAX_FAILING = 100
 """Maximum number of replays whose failures are counted. Only one of them is reported anyway."""
@@ -52,7 +51,11 @@ class _Wait(NamedTuple):
 
 
 class ReplayQueue:
-    """One consumer's replay schedule in this process. Supports only one replay at a time."""
+    """One consumer's replay schedule in this process.
+
+    Use either ``lock_next``, which supports one replay at a time, or ``next_page``. With the latter, call
+    ``request_scan`` whenever a replay ends without being postponed.
+    """
 
     def __init__(self, dead_letters: DeadLetterQueue, consumer: str) -> None:
         self._dead_letters = dead_letters
@@ -89,31 +92,63 @@ class ReplayQueue:
                 self._tried = pending
                 if dead := self._dead_letters.lock_oldest(connection, self._consumer, pending):
                     return dead
-                if not self._is_scan and self._dead_letters.is_pending(connection, pending):
-                    # Another process is trying this replay. The queue hasn't changed, so don't trigger a scan.
-                    self._add_wait(_Wait(pending, None, time.monotonic(), ""))
-                elif pending.is_ordered:
-                    self.skip(pending)
-            self._skipped_rows += 1
+                self.miss(pending, is_held_elsewhere=self.is_held_elsewhere(connection, pending))
+            else:
+                self._skipped_rows += 1
         return None
+
+    async def next_page(
+        self, read_after: Callable[[int], Awaitable[list[PendingReplay]]], *, is_idle: bool
+    ) -> list[PendingReplay]:
+        """Return the round's next replays, if any. ``is_idle`` means that the caller is done with all earlier ones."""
+        if not self._is_scan:
+            page = list(self._page)
+            self._page.clear()
+            return page
+        if is_idle:
+            self._start_over_if_finished()
+        if page := await read_after(self._last_id):
+            self._last_id = page[-1].id
+        return page
+
+    def admits(self, pending: PendingReplay) -> bool:
+        """Return whether the replay may run in this round. If not, count it as skipped."""
+        if must_wait := self._must_wait(pending):
+            self._skipped_rows += 1
+        return not must_wait
+
+    def is_held_elsewhere(self, connection: Connection, pending: PendingReplay) -> bool:
+        """Return whether a postponed replay that couldn't be locked is still pending. Thread-safe."""
+        return not self._is_scan and self._dead_letters.is_pending(connection, pending)
+
+    def miss(self, pending: PendingReplay, *, is_held_elsewhere: bool) -> None:
+        """Pass over a replay that couldn't be locked."""
+        self._skipped_rows += 1
+        if is_held_elsewhere:
+            # Another process is trying this replay. The queue hasn't changed, so don't trigger a scan.
+            self._add_wait(_Wait(pending, None, time.monotonic(), ""))
+            return
+        self.request_scan()
+        if pending.is_ordered:
+            self.skip(pending)
 
     def repeat(self, dead: Replay) -> None:
         """Put the replay back at the front of the queue."""
-        self._page.appendleft(PendingReplay(dead.id, dead.channel))
+        self._page.appendleft(dead.pending)
 
     def skip(self, replay: Replay | PendingReplay) -> None:
         """Skip the replay's channel until the next round, typically because another transaction has locked it."""
         if len(self._busy_channels) >= _MAX_BUSY_CHANNELS:
             self._busy_channels.clear()
-        self._busy_channels.add(_lane_of(replay))
+        self._busy_channels.add(PendingReplay(replay.id, replay.channel).lane)
 
     def delay(self, dead: Replay, seconds: float, reason: str = "") -> None:
         """Postpone a replay, along with all later replays in its channel."""
-        self._add_wait(_Wait(PendingReplay(dead.id, dead.channel), dead.event_id, time.monotonic() + seconds, reason))
+        self._add_wait(_Wait(dead.pending, dead.event_id, time.monotonic() + seconds, reason))
 
     def count_failure(self, dead: Replay, error: str) -> None:
         """Count a failure that doesn't use up an attempt. The count lasts while the replay is repeated or delayed."""
-        replay = PendingReplay(dead.id, dead.channel)
+        replay = dead.pending
         before = self._failing.get(replay)
         if before is not None or len(self._failing) < _MAX_FAILING:
             attempts = 1 if before is None else before.attempts + 1
@@ -175,7 +210,7 @@ class ReplayQueue:
         return sorted(self._waits.pop(lane).replay for _, lane in longest)
 
     def _add_wait(self, wait: _Wait) -> None:
-        lane = _lane_of(wait.replay)
+        lane = wait.replay.lane
         if len(self._waits) >= _MAX_WAITS and lane not in self._waits:
             self.skip(wait.replay)
             return
@@ -184,11 +219,11 @@ class ReplayQueue:
         self._tried = None
 
     def _is_delayed(self, replay: PendingReplay) -> bool:
-        wait = self._waits.get(_lane_of(replay))
+        wait = self._waits.get(replay.lane)
         return wait is not None and wait.replay == replay
 
     def _must_wait(self, pending: PendingReplay) -> bool:
-        lane = _lane_of(pending)
+        lane = pending.lane
         wait = self._waits.get(lane)
         if wait is not None and wait.replay.id == pending.id:
             self._found_waits.add(lane)
@@ -196,17 +231,15 @@ class ReplayQueue:
         is_behind_wait = wait is not None and wait.replay.id <= pending.id and lane in self._found_waits
         return is_behind_wait or lane in self._busy_channels
 
-    def _read_page(self, connection: Connection) -> bool:
+    def _start_over_if_finished(self) -> None:
         if not (self._skipped_rows or self._waits or self._busy_channels):
             # All earlier replays are finished. Start over, in case an operator has since replayed an older dead letter.
             self._last_id = 0
+
+    def _read_page(self, connection: Connection) -> bool:
+        self._start_over_if_finished()
         self._page.extend(self._dead_letters.pending_after(connection, self._consumer, self._last_id))
         if not self._page:
             return False
         self._last_id = self._page[-1].id
         return True
-
-
-def _lane_of(replay: Replay | PendingReplay) -> str:
-    """Return the replay's lane: its channel, or one of 64 shared lanes if it has no key, as for live events."""
-    return replay.channel if ":" in replay.channel else f"{replay.channel}/{replay.id % _UNORDERED_LANES}"

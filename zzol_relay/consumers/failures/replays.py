@@ -1,18 +1,22 @@
-"""Count replay attempts that started but never finished."""
+"""Find the replay that crashes its process.
+
+Every running replay has a marker. One whose marker was left behind is a *suspect*, and runs alone from then on. It then
+gets a second marker, and only those count as crashes.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 from collections import deque
+from collections.abc import Sequence
 
 from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.base.errors import RelayError
 from zzol_relay.consumers.failures.unfinished_calls import MAX_UNFINISHED_CALLS, UnfinishedCalls
 from zzol_relay.consumers.sql.dead_letter_queue import Replay
-from zzol_relay.consumers.sql.inbox import LaneHeldError
 
-_MAX_SKIPPED_REPLAYS = 1000
+_MAX_SUSPECTS = 1000
 _EVENT_LOOP_TIMEOUT_SECONDS = 60.0
 """How long a handler's thread waits for the event loop. The limit is needed because the loop may have stopped."""
 
@@ -21,52 +25,69 @@ class OutageError(Exception):
     """The database or Redis is unavailable. Nothing was changed, and no entry is at fault."""
 
 
+class SuspectsError(Exception):
+    """Another process has started the ``suspects`` without finishing them. No handler was called."""
+
+    def __init__(self, suspects: Sequence[Replay]) -> None:
+        super().__init__("another process has begun these replays")
+        self.suspects = suspects
+
+
 class UnfinishedReplays:
-    """Detects replays that crash their process."""
+    """Keeps one consumer's markers. Only ``begin`` may be called from another thread."""
 
     def __init__(self, calls: UnfinishedCalls) -> None:
         self._calls = calls
-        self._skipped: deque[str] = deque(maxlen=_MAX_SKIPPED_REPLAYS)
-        self._committed: list[Replay] = []
+        self._suspects: deque[str] = deque(maxlen=_MAX_SUSPECTS)
+        self._committed: list[str] = []
 
-    def begin(self, dead: Replay, loop: asyncio.AbstractEventLoop, *, is_on_loop: bool) -> None:
-        """Set this attempt's marker, and raise if too many earlier attempts never finished.
+    def begin(
+        self, replays: Sequence[Replay], loop: asyncio.AbstractEventLoop, *, is_on_loop: bool, is_alone: bool
+    ) -> None:
+        """Set the markers. Raise if a suspect is new or isn't alone, or if it has crashed too many processes.
 
-        The caller must hold the dead letter's lock, to exclude concurrent attempts.
+        The caller must hold the dead letters' locks, to exclude concurrent attempts.
         """
-        unfinished = 0
+        begin = self._begin(replays, is_alone=is_alone)
         if is_on_loop:
-            unfinished = await_(self._begin(dead))
-        else:
-            with contextlib.suppress(TimeoutError):
-                unfinished = asyncio.run_coroutine_threadsafe(self._begin(dead), loop).result(
-                    _EVENT_LOOP_TIMEOUT_SECONDS
-                )
-        if unfinished and _marker_name(dead) not in self._skipped:
-            # The process that left the marker may be alive, and about to record a failure after rolling back. Skip one
-            # round to give it time.
-            self._skipped.append(_marker_name(dead))
-            raise LaneHeldError(dead.channel, ends_transaction=False)
-        if unfinished >= MAX_UNFINISHED_CALLS:
-            raise RelayError(f"begun {unfinished} times and never finished: does its handler end the process?")
+            await_(begin)
+            return
+        with contextlib.suppress(TimeoutError):
+            asyncio.run_coroutine_threadsafe(begin, loop).result(_EVENT_LOOP_TIMEOUT_SECONDS)
 
-    def end_later(self, dead: Replay) -> None:
-        """Clear the marker on the next ``begin`` or ``flush``. A committed replay won't run again, so it can wait."""
-        self._committed = [dead]
+    def end_later(self, replays: Sequence[Replay], *, is_alone: bool) -> None:
+        """Clear the markers on the next ``begin`` or ``flush``. Committed replays won't run again, so they can wait."""
+        self._committed += _markers(replays, is_alone=is_alone)
 
     async def flush(self) -> None:
-        if self._committed:
-            await self.end(self._committed.pop())
+        await self._calls.end(*self._take_committed())
 
-    async def end(self, dead: Replay) -> None:
-        await self._calls.end(_marker_name(dead))
+    async def end(self, replays: Sequence[Replay], *, is_alone: bool) -> None:
+        await self._calls.end(*_markers(replays, is_alone=is_alone))
 
-    async def _begin(self, dead: Replay) -> int:
-        ended = [_marker_name(each) for each in self._committed]
+    async def _begin(self, replays: Sequence[Replay], *, is_alone: bool) -> None:
+        left = await self._calls.begin_all(_markers(replays, is_alone=is_alone), self._take_committed())
+        suspects = [dead for dead in replays if left.get(_running(dead))]
+        if suspects and not (is_alone and _running(suspects[0]) in self._suspects):
+            self._suspects.extend(map(_running, suspects))
+            raise SuspectsError(suspects)
+        if (crashes := left.get(_alone(replays[0]), 0)) >= MAX_UNFINISHED_CALLS:
+            raise RelayError(f"begun {crashes} times and never finished: does its handler end the process?")
+
+    def _take_committed(self) -> list[str]:
+        committed = self._committed
         self._committed = []
-        return await self._calls.begin(_marker_name(dead), ended)
+        return committed
 
 
-def _marker_name(dead: Replay) -> str:
+def _markers(replays: Sequence[Replay], *, is_alone: bool) -> list[str]:
+    return [*map(_running, replays), *map(_alone, replays if is_alone else ())]
+
+
+def _running(dead: Replay) -> str:
     """Return the marker name. It includes the replay count, so each operator request is counted separately."""
     return f"{dead.id}-{dead.replays}"
+
+
+def _alone(dead: Replay) -> str:
+    return f"{_running(dead)}-alone"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from zzol_relay.base.log import get_logger
 from zzol_relay.consumers.redis.group import Group
@@ -25,19 +25,21 @@ class UnfinishedCalls:
         self._group = group
         self._token = secrets.token_hex(8)
 
-    async def begin(self, marker: str, ended: Collection[str] = ()) -> int:
-        """Set a marker and clear the ``ended`` ones. Return how many other processes have left the same marker."""
-        try:
-            return await self._group.begin_replay(marker, self._token, ended)
-        except Exception as error:
-            self._log_failure(error)
-            return 0
+    async def begin(self, marker: str) -> int:
+        """Set a marker. Return how many other processes have left the same marker."""
+        return (await self.begin_all([marker])).get(marker, 0)
 
-    async def end(self, marker: str) -> None:
+    async def begin_all(self, markers: Sequence[str], ended: Collection[str] = ()) -> dict[str, int]:
+        """Like ``begin`` for each marker, and clear the ``ended`` ones. The result is empty if Redis is unavailable."""
         try:
-            await self._group.end_replay(marker, self._token)
+            return dict(zip(markers, await self._group.begin_replays(markers, self._token, ended), strict=True))
         except Exception as error:
             self._log_failure(error)
+            return {}
+
+    async def end(self, *markers: str) -> None:
+        if markers:
+            await self.begin_all((), markers)
 
     def _log_failure(self, error: Exception) -> None:
         _log.info(

@@ -24,7 +24,8 @@ class OwnChannels:
     def __init__(self, shards: Sequence[LeasedShard], is_active: Callable[[], bool]) -> None:
         self.shard_count = len(shards)
         self._shards = shards
-        self._is_active = is_active
+        self.is_active = is_active
+        """Returns False while the consumer is paused or stopping. Thread-safe."""
 
     @property
     def shards(self) -> list[int]:
@@ -39,7 +40,7 @@ class OwnChannels:
 
         Return False if it doesn't, or if the consumer is paused or stopping. Raise if Redis is unavailable.
         """
-        return await self._shard_of(channel).confirm_lease() and self._is_active()
+        return await self._shard_of(channel).confirm_lease() and self.is_active()
 
     def _shard_of(self, channel: str) -> LeasedShard:
         return self._shards[shard_of(channel, self.shard_count) if ":" in channel else 0]

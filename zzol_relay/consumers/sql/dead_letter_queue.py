@@ -7,14 +7,16 @@ from __future__ import annotations
 
 import functools
 import uuid
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgspec
-from sqlalchemy import Connection, Row, Select, Update, bindparam, func, select, update
+from sqlalchemy import Connection, Row, Select, Update, bindparam, func, select
 from sqlalchemy.exc import IntegrityError
 
+from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.connections.binary_values import bytes_safe
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
@@ -25,6 +27,9 @@ from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
 from zzol_relay.consumers.sql.error_text import storable
 
 _PAGE_ROWS = 200
+_MAX_QUEUED_ROWS = 2000
+"""How many rows ``lock_all`` reads to check the order. It leaves out any replays beyond those."""
+_UNORDERED_LANES = 64
 _LATEST_ACTIONS = 20
 """How many audit log IDs to compare. The highest isn't enough, because a row with a lower ID may commit later."""
 
@@ -45,6 +50,10 @@ class Replay(NamedTuple):
     out_of_order: bool = False
     """Whether the operator has allowed this replay to run after later events of its channel."""
 
+    @property
+    def pending(self) -> PendingReplay:
+        return PendingReplay(self.id, self.channel)
+
 
 class PendingReplay(NamedTuple):
     id: int
@@ -54,6 +63,11 @@ class PendingReplay(NamedTuple):
     def is_ordered(self) -> bool:
         """False for an event without a key."""
         return ":" in self.channel
+
+    @property
+    def lane(self) -> str:
+        """The replay's channel, or one of 64 shared lanes if it has no key, as for live events."""
+        return self.channel if self.is_ordered else f"{self.channel}/{self.id % _UNORDERED_LANES}"
 
 
 class _ReplayStatements:
@@ -99,9 +113,16 @@ class _ReplayStatements:
         self.lock = lock.where(c.id == bindparam("row"))
         self.lock_oldest = lock.where(c.id == oldest.scalar_subquery())
 
+        of_rows = c.id.in_(bindparam("rows", expanding=True))
+        hint = "FORCE INDEX (PRIMARY)"
+        self.lock_all = lock.where(of_rows).with_hint(table, hint, "mysql").with_hint(table, hint, "mariadb")
+        of_channels = o.channel.in_(bindparam("channels", expanding=True))
+        queued = by_index("channel", o.id, o.channel).where(of_channels, o.status == "PENDING")
+        self.queued = queued.where(o.id <= bindparam("row")).order_by(o.channel, o.status, o.id).limit(_MAX_QUEUED_ROWS)
+
         # Match the replay count too, because an operator may have replayed the dead letter again since we read it.
-        is_same_replay = (c.id == bindparam("row"), c.status == "PENDING", c.replays == bindparam("replay"))
-        self.end_replay = update(table).where(*is_same_replay).values(updated_at=utc_now())
+        is_same_replay = (of_rows, c.status == "PENDING", c.replays == bindparam("replay"))
+        self.end_replay = update_by_key(table).where(*is_same_replay).values(updated_at=utc_now())
         self.finish = self.end_replay.values(status="DONE")
 
 
@@ -185,22 +206,26 @@ class DeadLetterQueue:
         """
         statement = self._statements.lock_oldest if pending.is_ordered else self._statements.lock
         row = connection.execute(statement, {"consumer": consumer, "row": pending.id}).one_or_none()
-        if row is None:
-            return None
-        id_, stream_key, entry_id, event_id, sequence, deliveries, replays, out_of_order = msgspec.json.decode(row[0])
-        return Replay(
-            id=id_,
-            consumer=consumer,
-            stream_key=stream_key,
-            entry_id=entry_id,
-            event_id=uuid.UUID(event_id) if event_id else None,
-            channel=pending.channel,
-            sequence=sequence,
-            fields=msgspec.msgpack.decode(bytes(row.fields), type=dict[str, bytes]),
-            deliveries=deliveries,
-            replays=replays,
-            out_of_order=out_of_order == replays,
-        )
+        return None if row is None else _to_replay(row, consumer, lambda id_: pending.channel)
+
+    def lock_all(self, connection: Connection, consumer: str, replays: Sequence[PendingReplay]) -> list[Replay]:
+        """Lock these replays, and return those that can run now, in the given order.
+
+        A replay is left out if another process has locked it, or if an older one in its channel would be overtaken.
+        """
+        channels = dict(replays)
+        rows = connection.execute(self._statements.lock_all, {"rows": list(channels)})
+        locked = {dead.id: dead for dead in (_to_replay(row, consumer, channels.__getitem__) for row in rows)}
+        ready = {dead.id for dead in locked.values() if not dead.pending.is_ordered}
+        if ordered := {dead.channel for dead in locked.values() if dead.pending.is_ordered}:
+            wanted = {"consumer": consumer, "channels": list(ordered), "row": max(locked)}
+            blocked = set()
+            for id_, channel in connection.execute(self._statements.queued, wanted):
+                if id_ not in locked:
+                    blocked.add(channel)
+                elif channel not in blocked:
+                    ready.add(id_)
+        return [locked[id_] for id_ in channels if id_ in ready]
 
     def open_replays(self, consumer: str, limit: int) -> list[int]:
         """Return the IDs of replayed dead letters that are waiting for the consumer or being handled."""
@@ -208,25 +233,48 @@ class DeadLetterQueue:
         waiting = select(t.c.id).where(t.c.status == "PENDING", t.c.consumer == consumer).limit(limit)
         return self._db.run("inbox_replay", lambda connection: list(connection.scalars(waiting)))
 
-    def finish(self, connection: Connection, dead: Replay, outcome: Outcome) -> None:
-        """Mark a replay as done, in the handler's transaction."""
-        self._end(connection, dead, outcome, self._statements.finish)
+    def finish(self, connection: Connection, replays: Iterable[tuple[Replay, Outcome]]) -> None:
+        """Mark replays as done, in the handlers' transaction."""
+        alike = defaultdict(list)
+        for dead, outcome in replays:
+            alike[outcome, dead.replays].append(dead)
+        for (outcome, _), letters in alike.items():
+            self._end(connection, letters, outcome, self._statements.finish)
 
     def put_back(self, connection: Connection, dead: Replay, error: str, outcome: Outcome = Outcome.FAILED) -> None:
         """Turn a failed replay back into a dead letter."""
         statement = self._statements.end_replay.values(status="DEAD_LETTER", last_error=storable(connection, error))
-        self._end(connection, dead, outcome, statement)
+        self._end(connection, [dead], outcome, statement)
 
-    def _end(self, connection: Connection, dead: Replay, outcome: Outcome, statement: Update) -> None:
-        if not connection.execute(statement, {"row": dead.id, "replay": dead.replays}).rowcount:
+    def _end(self, connection: Connection, letters: Sequence[Replay], outcome: Outcome, statement: Update) -> None:
+        which = {"rows": [dead.id for dead in letters], "replay": letters[0].replays}
+        if not connection.execute(statement, which).rowcount:
             return
-        # If the replay was postponed, an operator may have asked to retry it now.
-        retry = [] if dead.event_id is None else [next_retry(dead.consumer, dead.event_id.bytes)]
-        end_waits(connection, self._db.tables, [consumer_replay(dead.id, dead.replays), *retry], outcome)
+        attempts = [consumer_replay(dead.id, dead.replays) for dead in letters]
+        # If a replay was postponed, an operator may have asked to retry it now.
+        attempts += [next_retry(dead.consumer, dead.event_id.bytes) for dead in letters if dead.event_id is not None]
+        end_waits(connection, self._db.tables, attempts, outcome)
 
     def fail(self, dead: Replay, error: str) -> None:
         """Run ``put_back`` in a separate transaction."""
         self._db.run("inbox_replay", lambda connection: self.put_back(connection, dead, error))
+
+
+def _to_replay(row: Sequence[Any], consumer: str, channel_of: Callable[[int], str]) -> Replay:
+    id_, stream_key, entry_id, event_id, sequence, deliveries, replays, out_of_order = msgspec.json.decode(row[0])
+    return Replay(
+        id=id_,
+        consumer=consumer,
+        stream_key=stream_key,
+        entry_id=entry_id,
+        event_id=uuid.UUID(event_id) if event_id else None,
+        channel=channel_of(id_),
+        sequence=sequence,
+        fields=msgspec.msgpack.decode(bytes(row[1]), type=dict[str, bytes]),
+        deliveries=deliveries,
+        replays=replays,
+        out_of_order=out_of_order == replays,
+    )
 
 
 def to_dead_letter(row: Row[Any], *, payload: bool = True) -> ConsumerDeadLetter:

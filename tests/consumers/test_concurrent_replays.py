@@ -1,0 +1,183 @@
+"""Replays run in several channels at once, and share transactions if their consumer does."""
+
+import threading
+from collections import Counter
+
+import pytest
+from sqlalchemy import text
+
+from tests.support.consumers import KEY, add_numbers, add_replays, write
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.outbox import column, execute
+from tests.support.waiting import MAX_WAIT, wait_until
+from zzol_relay import RejectedError, RetryLater
+from zzol_relay.consumers.failures import replayer
+
+pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.locks_and_plans]
+
+SHARED = {"own_transaction": False}
+
+
+@pytest.fixture(autouse=True)
+def batches_have_time(monkeypatch):
+    monkeypatch.setattr(replayer, "BATCH_BUDGET_SECONDS", MAX_WAIT)
+
+
+def statuses(engine):
+    return column(engine, "SELECT status FROM zzol_inbox_dead_letter ORDER BY id")
+
+
+def wait_until_replayed(engine):
+    wait_until(lambda: "PENDING" not in statuses(engine))
+
+
+@ON_ONE_DATABASE
+def test_a_slow_channel_holds_up_neither_other_replays_nor_live_events(engine, start_consumer, effects, redis_client):
+    may_end = threading.Event()
+
+    def handler(session, event):
+        if (event.key, event.data) == ("A", 1):
+            assert may_end.wait(MAX_WAIT)
+        write(session, event)
+
+    add_replays(engine, [(channel, number) for channel in "AB" for number in (1, 2, 3)])
+    start_consumer(handler)
+    try:
+        add_numbers(redis_client, "C", [1])
+        wait_until(lambda: effects.of("B") == [1, 2, 3] and effects.of("C"))
+        add_replays(engine, [("D", 1)])
+        wait_until(lambda: effects.of("D"))
+        assert effects.of("A") == []
+    finally:
+        may_end.set()
+    wait_until(lambda: effects.of("A") == [1, 2, 3])
+
+
+@pytest.mark.parametrize("declare", [{}, SHARED], ids=["default", "shared"])
+def test_replays_follow_the_transaction_mode(declare, engine, start_consumer, effects):
+    sessions = []
+
+    def handler(session, event):
+        sessions.append(session)
+        write(session, event)
+
+    numbers = list(range(1, 16))
+    add_replays(engine, [(channel, number) for number in numbers for channel in "AB"])
+    start_consumer(handler, declare=declare)
+    wait_until_replayed(engine)
+    assert (effects.of("A"), effects.of("B")) == (numbers, numbers)
+    assert len(set(sessions)) < 15 if declare else len(set(sessions)) == 30
+
+
+def test_each_replay_in_a_shared_transaction_has_its_own_outcome(engine, start_consumer, effects):
+    calls = Counter()
+    errors = {5: ValueError("a bug"), 12: RejectedError("no"), 19: RetryLater("not yet", after=3600)}
+
+    def handler(session, event):
+        calls[event.data] += 1
+        write(session, event)
+        if event.data in errors:
+            raise errors[event.data]
+
+    add_replays(engine, [("A", number) for number in range(1, 22)])
+    relay = start_consumer(handler, declare=SHARED)
+    wait_until(lambda: any("not yet" in each.last_error for each in relay.retries.list()))
+    assert effects.of("A") == [number for number in range(1, 19) if number not in errors]
+    assert calls == Counter(range(1, 20))
+    assert statuses(engine) == [*4 * ["DONE"], "DEAD_LETTER", *13 * ["DONE"], *3 * ["PENDING"]]
+
+
+@ON_ONE_DATABASE
+def test_a_lost_transaction_costs_only_the_faulty_replay_its_attempt(engine, start_consumer, effects):
+    def handler(session, event):
+        write(session, event)
+        if event.data == 6:
+            session.connection().exec_driver_sql("ROLLBACK")
+            raise ValueError("a bug")
+
+    add_replays(engine, [("A", number) for number in range(1, 9)])
+    start_consumer(handler, declare=SHARED)
+    wait_until_replayed(engine)
+    assert effects.of("A") == [1, 2, 3, 4, 5, 7, 8]
+
+
+@ON_ONE_DATABASE
+def test_a_replay_is_declined_after_a_newer_one_in_its_transaction(engine, start_consumer, effects):
+    add_replays(engine, [("A", number) for number in (1, 2, 3, 4, 6, 5, 7)])
+    relay = start_consumer(declare=SHARED)
+    wait_until_replayed(engine)
+    assert effects.of("A") == [1, 2, 3, 4, 6, 7]
+    assert [each.last_error[:8] for each in relay.consumer_dead_letters.list()] == ["declined"]
+
+
+def test_a_shared_transaction_overtakes_no_locked_or_newly_replayed_letter(engine, start_consumer, effects):
+    def handler(session, event):
+        if event.data == 3:
+            execute(engine, "UPDATE zzol_inbox_dead_letter SET status = 'PENDING' WHERE id = 5")
+        write(session, event)
+
+    add_replays(engine, [("A", number) for number in range(1, 13)])
+    execute(engine, "UPDATE zzol_inbox_dead_letter SET id = id + 1000000")
+    execute(engine, "UPDATE zzol_inbox_dead_letter SET id = sequence")
+    execute(engine, "UPDATE zzol_inbox_dead_letter SET status = 'DEAD_LETTER' WHERE id = 5")
+    with engine.connect() as other_process:
+        other_process.execute(text("SELECT fields FROM zzol_inbox_dead_letter WHERE id = 9 FOR UPDATE"))
+        start_consumer(handler, declare=SHARED)
+        wait_until(lambda: effects.count() >= 8)
+        assert effects.of("A") == list(range(1, 9))
+    wait_until(lambda: effects.of("A") == list(range(1, 13)))
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("declare", [{}, SHARED], ids=["default", "shared"])
+def test_replays_that_ran_during_a_crash_run_alone(declare, engine, start_consumer, effects, redis_client):
+    """The markers of three crashes would make these dead letters, if crashes counted that weren't theirs alone."""
+    markers = f"{KEY}:group:billing:replay:"
+    running = []
+
+    def handler(session, event):
+        alone = redis_client.keys(f"{markers}*-alone")
+        ours = [key for key in redis_client.keys(f"{markers}*-1") if redis_client.hlen(key) > 3]
+        running.append((len(alone), len(ours)))
+        write(session, event)
+
+    add_replays(engine, [(channel, 1) for channel in "ABCD"])
+    for id_ in column(engine, "SELECT id FROM zzol_inbox_dead_letter"):
+        redis_client.hset(f"{markers}{id_}-1", mapping={"first": 1, "second": 1, "third": 1})
+    start_consumer(handler, declare=declare)
+    wait_until_replayed(engine)
+    assert (effects.count(), running) == (4, 4 * [(1, 1)])
+
+
+@ON_ONE_DATABASE
+def test_replays_that_deadlock_each_other_both_succeed(engine, start_consumer, effects):
+    execute(engine, "CREATE TABLE account (name CHAR(1) PRIMARY KEY, balance INT)")
+    execute(engine, "INSERT INTO account VALUES ('A', 0), ('B', 0)")
+    credit = text("UPDATE account SET balance = balance + 1 WHERE name = :name")
+    both_hold_one = threading.Barrier(2)
+    calls = []
+
+    def handler(session, event):
+        calls.append(event.key)
+        session.execute(credit, {"name": event.key})
+        if calls.count(event.key) == 1:
+            both_hold_one.wait(MAX_WAIT)
+        session.execute(credit, {"name": "B" if event.key == "A" else "A"})
+
+    add_replays(engine, [("A", 1), ("B", 1)])
+    start_consumer(handler)
+    wait_until_replayed(engine)
+    assert (len(calls), column(engine, "SELECT balance FROM account")) == (3, [2, 2])
+
+
+@ON_ONE_DATABASE
+def test_three_stored_crashes_alone_make_a_dead_letter(engine, start_consumer, effects, redis_client):
+    """A sample of the stored markers."""
+    add_replays(engine, [("A", 1), ("B", 1)])
+    first, _ = column(engine, "SELECT id FROM zzol_inbox_dead_letter ORDER BY id")
+    tokens = {"5f0c1e9a7b3d2c48": 1, "0b7e4d21c9a85f36": 1, "e3a9167cd04b82f5": 1}
+    for marker in (f"{first}-1", f"{first}-1-alone"):
+        redis_client.hset(f"{KEY}:group:billing:replay:{marker}", mapping=tokens)
+    start_consumer()
+    wait_until(lambda: statuses(engine) == ["DEAD_LETTER", "DONE"])
+    assert effects.all() == [("B", 1)]
