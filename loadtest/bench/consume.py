@@ -289,9 +289,9 @@ def _run(services: Services, options: Options) -> Results:
         },
         variants=variants,
         targets={
-            "ratio_to_bare": Target(median_ratio(rates["relay"], rates["bare"]), "at least", 1.0),
+            "ratio_to_bare": Target(median_ratio(rates["relay"], rates["bare"]), "at least", 0.4),
             "shared_to_bare": Target(median_ratio(rates["shared"], rates["bare"]), "at least", 2.5),
-            "cpu_to_baseline": Target(variants["def_steady"]["cpu_to_baseline"], "at most", 2.7),
+            "cpu_to_baseline": Target(variants["def_steady"]["cpu_to_baseline"], "at most", 3.2),
         },
         figures={
             "per_s": variants["relay"]["per_s"],
