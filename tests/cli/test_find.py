@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import Engine
 
 from tests.support.cli import run_cli, run_on_a_terminal
-from tests.support.outbox import KEY, STREAMS, execute, record
+from tests.support.outbox import KEY, STREAMS, add_consumer_dead_letter, execute, record
 from tests.support.ports import NOBODY
 from tests.support.streams import entries, outbox_rows
 from zzol_relay import Relay
@@ -133,3 +133,14 @@ def test_republish_says_what_to_do_about_events_that_it_has_not_sent(ids, cli_en
 def test_republish_points_out_a_selection_that_cannot_match(options, code, said, sqlite_engine, cli_env):
     answer = run_cli("republish", "--yes", *options, **cli_env)
     assert (answer.code, said in answer.err) == (code, True)
+
+
+def test_json_has_the_states_at_the_consumers(ids, sqlite_engine, cli_env):
+    letter = {"consumer": "billing", "event_id": uuid.UUID(ids[0]).bytes, "channel": "room:A", "sequence": 1}
+    add_consumer_dead_letter(sqlite_engine, 1, **letter)
+    found = run_cli("find", "--channel", "room:A", "--json", **cli_env).json
+    assert [row["consumers"] for row in found] == [
+        [{"consumer": "billing", "state": "DEAD_LETTER", "behind": None}],
+        [],
+        [],
+    ]

@@ -80,9 +80,10 @@ def find(
             if timers and not records and not json:
                 _print_timers(timers)
                 return
-        states = {} if json else process_of(relay).tools.consumer_states(records)
+        states = process_of(relay).tools.consumer_states(records)
     if json:
-        print_json([record_fields(record) for record in records])
+        consumers = {id_: [state._asdict() for state in found] for id_, found in states.items()}
+        print_json([record_fields(record) | {"consumers": consumers[record.event_id]} for record in records])
     elif records:
         print_table(
             (*_COLUMNS, "Consumers"),
