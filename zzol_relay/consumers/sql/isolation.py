@@ -39,9 +39,19 @@ def read_committed(engine: Engine | AsyncEngine) -> Engine | AsyncEngine:
     ours = engine.execution_options()
     if (option or created_with) == _LEVEL:
         return ours
-    sync_engine = ours.sync_engine if isinstance(ours, AsyncEngine) else ours
-    vars(sync_engine)["connect"] = functools.partial(_connect, sync_engine, option)
+    _intercept(ours.sync_engine if isinstance(ours, AsyncEngine) else ours, option)
     return ours
+
+
+def _intercept(engine: Engine, option_of_engine: str | None) -> Engine:
+    """Set the level on the engine's connections, and on those of any engine that is derived from it."""
+
+    def execution_options(**options: Any) -> Engine:
+        return _intercept(type(engine).execution_options(engine, **options), option_of_engine)
+
+    vars(engine)["connect"] = functools.partial(_connect, engine, option_of_engine)
+    vars(engine)["execution_options"] = execution_options
+    return engine
 
 
 def _connect(engine: Engine, option_of_engine: str | None) -> Connection:
