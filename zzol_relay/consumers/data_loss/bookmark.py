@@ -95,8 +95,9 @@ def _decode(stored_watermark: str | bytes | None) -> CommitWatermark:
 class Bookmark:
     """Tracks one shard's committed offset and commit watermark.
 
-    ``watermark``, ``position``, ``is_suspect``, ``watermark_for``, ``record`` and ``committed`` may be used from any
-    thread. The ``redis`` callback returns the ID of this process's Redis, or '' if it isn't known yet.
+    ``watermark``, ``position``, ``is_suspect``, ``watermark_for``, ``leave_fast_path``, ``record`` and ``committed``
+    may be used from any thread. The ``redis`` callback returns the ID of this process's Redis, or '' if it isn't known
+    yet.
     """
 
     def __init__(
@@ -141,6 +142,12 @@ class Bookmark:
         with self._lock:
             self._checked[received.id] = self.watermark.committed
             return self.watermark
+
+    def leave_fast_path(self, entries: Iterable[Received]) -> None:
+        """Undo ``watermark_for``. These events may have older inbox rows, which prove nothing about recent commits."""
+        with self._lock:
+            for one in entries:
+                self._checked.pop(one.id, None)
 
     def record(self, received: Received, event_id: uuid.UUID, *, is_new: bool) -> None:
         """Record that a transaction added this event to the inbox or found it there. A rollback is still possible."""
