@@ -187,17 +187,17 @@ class Excuse(enum.Enum):
     OTHER_REDIS = (
         "on the other Redis",
         "concepts/rare-limits.md",
-        "receives direct events only from the server it's connected to",
+        "receives direct events only from its own",
     )
     REPEATED_BY_SENDER = (
         "repeated by its sender",
         "concepts/rare-limits.md",
-        "retry it with `once=True`, it can arrive twice",
+        "A retry with `once=True` can arrive twice",
     )
     OLDER_COPY = (
         "back with an older copy",
         "concepts/rare-limits.md",
-        "After Redis data loss, a direct event can arrive late",
+        "One can arrive late, if Redis reverts to an older copy",
     )
     HANDLING_LOST = (
         "handling lost",
@@ -212,7 +212,7 @@ class Excuse(enum.Enum):
     LOST_IN_THE_SWITCH = (
         "lost in a change of shards",
         "running/maintenance.md",
-        "After a loss during the switch, the moved events are not sent again",
+        "while the command switches shards, the moved events are not sent again",
     )
     RELOADED = ("told to load again", "concepts/guarantees.md", "and must reload its state")
     NOT_RECOVERED = (
@@ -228,32 +228,32 @@ class Excuse(enum.Enum):
     SLIPPED_IN = (
         "slipped in",
         "concepts/rare-limits.md",
-        "If the third, the new 6, reaches Redis first, Redis accepts it",
+        "if the new 6 reaches Redis before the relay notices the failover, Redis accepts it",
     )
     RECORDED_AGAIN = (
         "recorded again",
         "concepts/rare-limits.md",
-        "A subscription receives the event again, unless its channel has no key. A projection applies it only once",
+        "can reach a subscription twice,** unless its channel has no key. A projection applies it only once",
     )
     SENT_AGAIN = (
         "trimmed and sent again",
         "concepts/rare-limits.md",
-        "other readers see it reappear after newer events",
+        "other readers see it after newer events",
     )
     FORGOTTEN_SENDING = (
         "sending forgotten",
         "concepts/rare-limits.md",
-        "if Redis has lost the event and the database doesn't know that it was sent",
+        "and Redis then loses the event, the relay sends it again as if for the first time",
     )
     GONE_BEFORE_THE_LOOK = (
         "gone before the relay looked",
         "running/failovers.md",
-        "Redis trimmed or lost it before that comparison",
+        "Redis trimmed or lost it before the worker looked",
     )
     BEFORE_THE_SUBSCRIPTION = (
         "older than the subscription",
         "concepts/rare-limits.md",
-        "A subscription skips a repaired event that was first sent before the subscription started",
+        "A subscription skips a repaired event that was first sent before it started",
     )
     LEFT_BEHIND = (
         "left behind in a move",

@@ -33,28 +33,28 @@ class Excuse(Enum):
         "events that are within the stream's retention period or that a consumer still needs",
     )
     REFUSED = ("concepts/rare-limits.md", "The event becomes a dead letter after `max_attempts` failures")
-    CLEANED_UP = ("concepts/rare-limits.md", "The cleanup has deleted the events from the database")
+    CLEANED_UP = ("concepts/rare-limits.md", "has deleted the events, because a consumer is over a week behind")
     CANNOT_TELL = (
         "concepts/rare-limits.md",
         "the worker can't always tell whether the cleanup has deleted the lost events",
     )
-    FORGOTTEN = ("concepts/rare-limits.md", "is added a second time if that Redis no longer recognizes it")
-    MARKING_LOST = ("concepts/rare-limits.md", "and the worker resends it before detecting the restore")
+    FORGOTTEN = ("concepts/rare-limits.md", "It is added a second time, and consumers skip it")
+    MARKING_LOST = ("concepts/rare-limits.md", "has passed and the worker hasn't detected the restore")
     TRIMMED_UNREAD = ("api/relay.md", "if entries were trimmed before they were read")
-    GONE_BEFORE_SCAN = ("running/failovers.md", "Redis trimmed or lost it before that comparison")
-    SENT_LATE = ("concepts/rare-limits.md", "A frozen process sends the event over a minute after the failover")
-    UNKNOWN_SERVER = ("concepts/rare-limits.md", "before any process had registered that primary in Redis")
-    LOOKS_DELETED = ("concepts/rare-limits.md", "The restore loses only the last five seconds")
+    GONE_BEFORE_SCAN = ("running/failovers.md", "Redis trimmed or lost it before the worker looked")
+    SENT_LATE = ("concepts/rare-limits.md", "A frozen process sends it over a minute after the failover")
+    UNKNOWN_SERVER = ("concepts/rare-limits.md", "before any process has registered it in Redis")
+    LOOKS_DELETED = ("concepts/rare-limits.md", "the restore lost only five seconds")
     LOOKS_CLEANED_UP = (
         "concepts/rare-limits.md",
-        "a cleanup runs before the worker checks, and the event is older than",
+        "a cleanup ran first and the events were older than",
     )
     RECORDED_AGAIN = ("concepts/rare-limits.md", "An undone event that is recorded again with the same ID")
-    TRIMMED_AND_SENT_AGAIN = ("concepts/rare-limits.md", "other readers see it reappear after newer events")
-    GIVEN_UP = ("concepts/rare-limits.md", "If 3 was already past its retention period, newer events don't wait for it")
-    SLIPPED_IN = ("concepts/rare-limits.md", "If the third, the new 6, reaches Redis first")
-    REPLACED_AGAIN = ("concepts/rare-limits.md", "the worker repairs the order once more")
-    LEASE_LOST = ("guides/webhooks.md", "loses its lease in Redis")
+    TRIMMED_AND_SENT_AGAIN = ("concepts/rare-limits.md", "other readers see it after newer events")
+    GIVEN_UP = ("concepts/rare-limits.md", "if it was past its retention period and no consumer needed it")
+    SLIPPED_IN = ("concepts/rare-limits.md", "if the new 6 reaches Redis before the relay notices")
+    REPLACED_AGAIN = ("concepts/rare-limits.md", "the worker resends it once more")
+    LEASE_LOST = ("guides/webhooks.md", "dies or loses its lease")
 
     def __str__(self) -> str:
         return self.name.lower().replace("_", " ")
