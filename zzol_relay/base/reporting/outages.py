@@ -30,6 +30,8 @@ _SETTLE_SECONDS = 5.0
 """Failures this soon after an outage belong to it, because each old connection fails once more when it's next used."""
 _SAME_LOSS_SECONDS = 60.0
 """Each shard's loss is noticed separately, by several parts of every process. Reports within this time count as one."""
+_JOIN_SECONDS = 0.25
+"""Long enough for an idle thread to end. Shutdown doesn't wait for a ping to a stalled Redis."""
 _MAX_INCIDENTS = 100
 _OBSERVED = frozenset({CircuitChanged, DirectCircuitChanged, LoopFailed, DataLossDetected, GroupRestored})
 
@@ -78,6 +80,7 @@ class RedisOutages:
         self._ended = float("-inf")
         self._open_circuits = 0
         self._stop_pinging = threading.Event()
+        self._pings: threading.Thread | None = None
         self._warned_of_loss_at = float("-inf")
         self._incidents: list[Incident] = []
 
@@ -115,6 +118,9 @@ class RedisOutages:
         """Stop tracking the current outage, if any. A restarted relay reports it again."""
         with self._lock:
             self._close(time.monotonic())
+            pings, self._pings = self._pings, None
+        if pings is not None:
+            pings.join(_JOIN_SECONDS)
 
     def _begin(self, now: float, reason: str) -> None:
         if self._began is None:
@@ -130,6 +136,7 @@ class RedisOutages:
             # No thread can be started at interpreter shutdown.
             with suppress(RuntimeError):
                 pings.start()
+                self._pings = pings
 
     def _end(self, now: float) -> None:
         if self._began is not None:
