@@ -11,7 +11,7 @@ A process hands a shard over even while it can't read, because it is full, pause
 The lease ends whenever Redis may have lost data, which shows as a change in the shard's *generation*. The process then
 discards the entries it has read, and starts over as a new lease holder would. The same happens when the database may
 have lost the consumer's commits (see ``data_loss``). Entries that are missing from Redis are fetched from the outbox
-before any newer ones (see ``data_loss/fetcher``).
+before any newer ones (see ``data_loss/fetcher.py``).
 """
 
 from __future__ import annotations

@@ -55,7 +55,7 @@ class JobStore:
             if not is_denied(error):
                 raise
             job.is_recorded = False
-            _log.warning(f"the outcome of this action is not recorded; {self.missing_grant}")
+            _log.warning("the outcome of this action is not recorded", extra={"fix": self.missing_grant})
         else:
             job.is_recorded = True
         return True
