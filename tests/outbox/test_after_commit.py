@@ -78,8 +78,9 @@ def test_with_redis_down_commits_succeed_and_do_not_wait_while_the_circuit_is_op
     found = entries_in_order(own_client)
     # The first entry went with the server's memory, and is sent again ahead of the others.
     assert [e.data for e in found] == list(range(21))
-    warnings = [r for r in caplog.records if r.name == "zzol_relay.circuit"]
-    assert len(warnings) == 2
+    warnings = [r.getMessage() for r in caplog.records if r.name == "zzol_relay.circuit"]
+    # Redis came back empty, which the relay may have reported by now.
+    assert len(warnings) - any(each.startswith("Redis lost data") for each in warnings) == 2
     assert {row.retry_count for row in outbox_rows(engine)} == {0}
 
 

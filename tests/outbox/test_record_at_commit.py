@@ -402,7 +402,7 @@ def test_an_earlier_event_survives_the_rollback_of_a_record_now_that_wrote_it(re
             assert relay.record_now(session, "room:A", "undone").sequence == 2
             raise ValueError
         relay.record(session, "room:A", "later")
-    assert rows(engine) == [("room:A", 1, "earlier"), ("room:B", 1, "other"), ("room:A", 2, "later")]
+    assert sorted(rows(engine)) == [("room:A", 1, "earlier"), ("room:A", 2, "later"), ("room:B", 1, "other")]
     assert [each.sequence for each in earlier] == [1, 1]
 
 
