@@ -57,7 +57,7 @@ def test_a_discard_needs_a_confirmation_and_ends_the_finding(run):
     assert run("undone", "discard", "--all").code == 2
     some = run("undone", "discard", "1", "3", "--yes")
     assert (some.code, some.out) == (0, "discarded 1\n")
-    assert "1 of 2 are not on the list" in some.err
+    assert "skipped 1 event: not found" in some.err
     assert run("undone", "discard", "--all", "--type", "other", "--yes").code == 1
     assert run("undone", "discard", "--all", "--yes").out == "discarded 1\n"
     assert "undone event" not in run("status", "--health").out

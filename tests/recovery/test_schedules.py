@@ -395,7 +395,13 @@ def test_a_script_does_no_harm_and_would_be_noticed(servers, monkeypatch, wish, 
             (stream,) = settings_sync._declared.values()
             servers.redises[0].client.hset("zzol:{room:0}:shard", "retention_ms", stream.trim_ms)
 
+    async def fetch_nothing(*_):
+        for ids in ():
+            yield ids
+
     monkeypatch.setattr(SettingsSync, "_write_to_redis", set_for_scripts)
+    # Otherwise the consumer would recover the trimmed events from the outbox.
+    monkeypatch.setattr("zzol_relay.consumers.data_loss.fetcher.OutboxFetcher.search", fetch_nothing)
     assert kind in {each.kind for each in play(servers, schedule).findings}
 
 

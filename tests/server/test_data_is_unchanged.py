@@ -285,7 +285,7 @@ async def test_every_reader_gets_what_any_door_accepts(serve, server_env, engine
     # Another process: a projection from its snapshot, dead letters of a consumer, and their replay.
     later = make_relay(engine, STREAMS, start=False, **one_attempt)
 
-    @later.consumer("failing", stream="room", types=["client"])
+    @later.consumer("failing", stream="room", types=["client"], start="begin")
     def fail_at_first(session, event):
         if not event.replayed:
             raise ValueError("not yet")
