@@ -41,6 +41,11 @@ SLOW = (
 )  # fmt: skip
 """Beginnings of paths. Also slow: tests with the marker, with a Python program of their own, or with more time."""
 SLOW_TIMEOUT = 300
+HEAVY = (
+    "app/", "consumers/test_at_random", "consumers/test_end_of_handler", "hub/http/", "outbox/recurring/",
+    "outbox/test_backlog", "recovery/", "reshard/", "server/",
+)  # fmt: skip
+"""Beginnings of paths whose ``extended`` tests run in the job ``heavy``, to keep ``.ci/run`` under 20 minutes."""
 USUAL = {"_database_kind": "mariadb", "engine_driver": "pymysql", "redis_kind": "redis"}
 """A test with another value for one of these fixtures is a variant."""
 
@@ -174,11 +179,12 @@ def _traits(item: pytest.Item) -> Traits:
     tier = _tier_of(item)
     # The closest marker comes first: that of the parameter or the function, and then that of the file.
     chosen = [marker.name for marker in item.iter_markers() if marker.name in ("release", "regular")]
+    is_heavy = tier == "extended" and _name(item.path).startswith(HEAVY)
     return Traits(
         tier=tier,
         is_variant=item.get_closest_marker("variant") is not None,
         is_on_mysql=_parameters(item).get("_database_kind") == "mysql",
-        is_for_releases=chosen[0] == "release" if chosen else tier == "browsers",
+        is_for_releases=chosen[0] == "release" if chosen else is_heavy or tier == "browsers",
     )
 
 
