@@ -19,6 +19,7 @@ from zzol_relay import ConfigurationError, Event, PausedError, ReshardError, Str
 from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.keys import shard_of, stream_keys
+from zzol_relay.reshard import drafts
 from zzol_relay.reshard.redis.entry_mover import EntryMover
 from zzol_relay.reshard.redis.shards import ShardMover
 from zzol_relay.reshard.resharding import Resharding
@@ -444,3 +445,24 @@ def test_it_refuses_while_the_redis_clock_is_behind_the_newest_entry(make, redis
     with pytest.raises(ReshardError, match=r"Redis clock is behind.*wait 3,[56]\d\d seconds"):
         relay.reshard("room", 2)
     assert not relay.reshard("room", 1)
+
+
+def test_an_entry_that_is_trimmed_during_the_wait_leaves_no_gap(make, redis_client, monkeypatch):
+    def add(number):
+        added = redis_client.xadd(KEY, {"subject": "room:1", "number": number})
+        wait_until(lambda: redis_client.time() >= divmod((entry_order(added)[0] + 2) * 1000, 1_000_000))
+
+    def add_and_wait():
+        add(2)
+        raise drafts._NotYetError("a consumer is behind")
+
+    def trim_and_add():
+        redis_client.xtrim(KEY, maxlen=0, approximate=False)
+        add(3)
+
+    steps = [add_and_wait, trim_and_add]
+    monkeypatch.setattr(drafts.Drafts, "_check_consumers", lambda *_: steps and steps.pop(0)())
+    add(1)
+    assert make().reshard("room", 2)
+    moved = [fields["number"] for key in stream_keys("zzol", "room", 2) for _, fields in redis_client.xrange(key)]
+    assert moved == ["1", "2", "3"]

@@ -141,6 +141,8 @@ class Drafts:
                 if is_last:
                     raise
                 change.report_waiting(error)
+            # The wait can outlast the retention period. Entries that are trimmed before they're copied leave a gap.
+            self._entries.copy(change.check_lock, to_the_end=False)
             time.sleep(POLL_INTERVAL_SECONDS)
 
     def _refuse_if_impossible(self) -> None:
