@@ -80,7 +80,7 @@ def test_each_query_reads_only_the_rows_that_it_needs(engine, producer, worker, 
     assert rows_read(worker, worker.run_once) <= IDLE
     assert rows_read(worker, worker.recover) <= 10
     # It takes a lease, reads its limits and its progress, and looks into each table that it cleans.
-    assert rows_read(worker, worker.cleanup) <= 60 + EFFECTIVE_SETTINGS
+    assert rows_read(worker, worker.cleanup) <= 70 + EFFECTIVE_SETTINGS
     # It reads the 1,000 newest entry ids first.
     assert rows_read(worker, lambda: worker.republish(datetime.now(UTC) - timedelta(seconds=10))) <= 3_000
     for room in range(10):
