@@ -31,7 +31,8 @@ MAY_GROW = {
     "cleanup": 2,
     # No index of the outbox has types or correlation ids.
     "find --correlation none": 1,
-    "find none": 1,
+    # It also searches the newest 50,000 consumer dead letters by type, and the scheduled events.
+    "find none": 2,
     # It searches the newest 10,000 entries of the audit log.
     "find {event}": 1,
 }
