@@ -42,8 +42,8 @@ SLOW = (
 """Beginnings of paths. Also slow: tests with the marker, with a Python program of their own, or with more time."""
 SLOW_TIMEOUT = 300
 HEAVY = (
-    "app/", "consumers/test_at_random", "consumers/test_end_of_handler", "hub/http/", "outbox/recurring/",
-    "outbox/test_backlog", "recovery/", "reshard/", "server/",
+    "app/", "cli/", "consumers/test_at_random", "consumers/test_end_of_handler", "dashboard/", "hub/http/",
+    "outbox/recurring/", "outbox/test_backlog", "recovery/", "reshard/", "server/",
 )  # fmt: skip
 """Beginnings of paths whose ``extended`` tests run in the job ``heavy``, to keep ``.ci/run`` under 20 minutes."""
 USUAL = {"_database_kind": "mariadb", "engine_driver": "pymysql", "redis_kind": "redis"}
