@@ -339,7 +339,7 @@ async def test_each_spelling_gets_the_model_and_only_its_types(relay, send):
 async def test_a_spelling_that_cannot_get_its_model_starts_with_a_warning(relay, send, caplog):
     got = []
     relay.consumer("undeclared", stream="chat")(annotated_with(RolledEvent | None, got))
-    relay.consumer("misfit", stream="room", types=["joined"])(annotated_with(RolledEvent | None, got))
+    relay.consumer("mismatch", stream="room", types=["joined"])(annotated_with(RolledEvent | None, got))
     relay.consumer("mixed", stream="room")(annotated_with(RolledEvent | dict, got))
     relay.consumer("plain", stream="room")(annotated_with(InboundEvent[dict] | None, got))
     relay.consumer("bare", stream="room")(annotated_with(InboundEvent | None, got))
@@ -347,4 +347,4 @@ async def test_a_spelling_that_cannot_get_its_model_starts_with_a_warning(relay,
     await run_consumers(relay, timeout=60)
     assert got == [{"player": "ann"}] * 4
     warned = [each.consumer for each in caplog.records if "plain JSON" in each.getMessage()]
-    assert warned == ["undeclared", "misfit", "mixed"]
+    assert warned == ["undeclared", "mismatch", "mixed"]

@@ -225,7 +225,7 @@ class RealTime(Part):
         return replace(
             heartbeat,
             suspicions=(*heartbeat.suspicions, *suspicions),
-            misfits=self._validation_errors(),
+            validation_errors=self._validation_errors(),
             overloaded=any(hubs.is_overloaded(hub) for hub in tuple(self._hubs)),
             # Report read positions, because resharding waits for subscriptions to finish reading the old shards.
             reads={stream: self._positions_in(stream) for stream in self._pauses.resharding()},

@@ -73,11 +73,11 @@ class DataType:
         try:
             return self._validate(text)
         except self.validation_error as error:
-            refusal = self.misfit(error)
+            refusal = self.convert_error(error)
         # Raise outside the except block to avoid chaining Pydantic's exception, which contains the values.
         raise refusal
 
-    def misfit(self, error: ValidationError) -> InvalidEventError:
+    def convert_error(self, error: ValidationError) -> InvalidEventError:
         """Convert Pydantic's error into one that names fields but never values."""
         return self._error([self._without_values(each) for each in error.errors(include_input=False)])
 

@@ -32,7 +32,7 @@ def write(data_type: DataType, data: object) -> bytes:
     except EventError:
         raise
     except data_type.validation_error as error:
-        refusal = data_type.misfit(error)
+        refusal = data_type.convert_error(error)
     except RecursionError:
         refusal = unencodable(f"does not fit {data_type.name}: it has a cycle, or is nested too deeply")
     except Exception as error:

@@ -124,7 +124,7 @@ class BlockStore:
         return total, [_change(row) for row in self._db.read("blocks", page)]
 
     def read_new(self, after: int) -> NewRows:
-        """Return the changes that follow a revision. They come from one statement, so that none can slip in between."""
+        """Return the changes that follow a revision. One statement reads them, so they form a consistent snapshot."""
         rows = self._db.run_autocommit("blocks", lambda each: each.execute(self._select_new, {"after": after}).all())
         return NewRows(
             changes=[_change(row) for row in rows],

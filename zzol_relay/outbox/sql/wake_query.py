@@ -21,8 +21,8 @@ During a long transaction, such as a dump, the server can't purge the index entr
 search would read them all.
 """
 _OUTLOOK_SECONDS = (-30.0, 0.75)
-"""The due times that keep the waker from resting. They reach past its next look, and far enough back for a row whose
-transaction took long. At two looks per second, that reads fewer index entries than the wake query does."""
+"""The due times that keep the waker from resting. They reach past its next check, and far enough back for a row whose
+transaction took long. At two checks per second, that reads fewer index entries than the wake query does."""
 _OLD_HEARTBEAT_SECONDS = 60.0
 _RECONNECT_SECONDS = 60.0
 """Reconnect this often, because a connection that only reads would stay on the old primary after a failover."""

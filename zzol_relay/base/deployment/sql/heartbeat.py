@@ -135,8 +135,8 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     """For each consumer, the long-running handler calls."""
     activity: Mapping[str, Activity] = {}
     """The recent activity of each consumer that isn't idle."""
-    misfits: Mapping[str, ReportedValidationErrors] = {}
-    """For each projection, the state validation errors."""
+    validation_errors: Mapping[str, ReportedValidationErrors] = msgspec.field(default={}, name="misfits")
+    """For each projection, the state validation errors. The stored key is the one that release 1.11 uses."""
     suspicions: Sequence[Suspicion] = ()
     overloaded: bool = False
     broken_shards: Mapping[str, str] = {}

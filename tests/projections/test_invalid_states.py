@@ -48,7 +48,7 @@ async def save(process, keys):
 
 
 @pytest.mark.extended
-async def test_an_event_that_makes_a_misfit_changes_nothing(process):
+async def test_an_event_that_makes_an_invalid_state_changes_nothing(process):
     await save(process, range(100))
     one = await process()
     change = await one.publish("auction:7", "bid", 30.5)
@@ -59,7 +59,7 @@ async def test_an_event_that_makes_a_misfit_changes_nothing(process):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("others", [0, 100])
-async def test_a_saved_misfit_is_set_aside_until_it_is_repaired(others, process, redis_client, monkeypatch):
+async def test_an_invalid_saved_state_is_set_aside_until_it_is_repaired(others, process, redis_client, monkeypatch):
     await save(process, ["vase", *range(others)])
     redis_client.hset(SNAPSHOT, "state:vase", '{"price":30.5}')
     monkeypatch.setattr(projection, "_SNAPSHOT_INTERVAL_SECONDS", 0.0)
@@ -132,7 +132,7 @@ async def test_a_timer_without_a_time_stops_no_other_channel(process):
 
 
 @pytest.mark.extended
-async def test_operators_see_misfits(process, redis_client):
+async def test_operators_see_invalid_states(process, redis_client):
     def finding():
         return next((each for each in one.relay.diagnose() if each.name == "projection:auctions"), None)
 
