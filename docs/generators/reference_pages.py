@@ -233,7 +233,9 @@ def _rows(path: str, command: Any) -> list[_Row]:
         assert info.help, f"{parameter.name} of zzol-relay {path} has no help text"
         meaning, _, described_default = info.help.partition(" Default: ")
         default = signature.parameters[parameter.name].default
-        if default is None:
+        # The option of cleanup applies to one run, unlike the setting of the same name.
+        is_setting = (path, parameter.name) != ("cleanup", "retention")
+        if default is None and is_setting:
             default = settings.get(parameter.name)
         if isinstance(info, ArgumentInfo):
             name = f"`{_argument(parameter, info)}`"
@@ -241,7 +243,8 @@ def _rows(path: str, command: Any) -> list[_Row]:
             value = "" if kind is bool else f" {info.metavar or _value(kind)}"
             name = ", ".join(f"`{flag}{value}`" for flag in (*parameter.opts, *parameter.secondary_opts))
         shown_default = _markdown(described_default.removesuffix(".")) or _default(default)
-        rows.append((name, shown_default, _markdown(meaning) + _bounds(info) + _variable(path, parameter.name, info)))
+        variable = _variable(path, parameter.name, info) if is_setting else ""
+        rows.append((name, shown_default, _markdown(meaning) + _bounds(info) + variable))
     return rows
 
 
