@@ -7,6 +7,7 @@ import gc
 import threading
 from contextlib import suppress
 
+import pydantic
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from channels.testing import WebsocketCommunicator
@@ -81,6 +82,28 @@ async def test_anonymous_clients_follow_the_rules(site, serve):
 
 
 @pytest.mark.extended
+@pydantic.dataclasses.dataclass
+class Wallet:
+    card: str
+    pin: str = pydantic.Field(default="1234", exclude=True)
+
+    @pydantic.field_serializer("card")
+    def mask(self, card):
+        return card[-2:]
+
+
+async def test_a_pydantic_dataclass_keeps_its_masks(site, serve):
+    wallet = Wallet("4242")
+    server = serve(
+        snapshot=lambda *_: wallet, rpc=lambda user, client, *_: [wallet, client.info], info=lambda _: wallet
+    )
+    ann = await server.enter(await orm(logins.log_in, "ann"))
+    reply = await ann.ask("rpc", method="wallet")
+    await orm(publish, "room:A", "paid", wallet)
+    await until(lambda: ann.data)
+    assert [ann.snapshot, *reply["data"], *ann.data] == [{"card": "42"}] * 4
+
+
 async def test_per_user_goes_by_the_primary_key_of_the_user(site, serve):
     server = serve(rules={"room": Rules(per_user="hands")})
     ann = await server.enter(await orm(logins.log_in, "ann"))

@@ -13,6 +13,7 @@ from django.utils.functional import Promise
 
 from zzol_relay.base.errors import InvalidEventError
 from zzol_relay.base.events.data import JsonText, decode_data, encode_data
+from zzol_relay.base.events.pydantic_models import dump_dataclass, is_pydantic_dataclass
 from zzol_relay.base.events.unencodable import unencodable
 
 
@@ -26,6 +27,8 @@ class _Encoder(DjangoJSONEncoder):
             raise unencodable(f"the model {type(o).__name__} is not JSON; send a dict of its fields")
         if isinstance(o, QuerySet):
             raise unencodable("a QuerySet is not JSON; send list(queryset.values(...))")
+        if is_pydantic_dataclass(o):
+            return dump_dataclass(o, strict=False)
         if dataclasses.is_dataclass(o) and not isinstance(o, type):
             return {each.name: getattr(o, each.name) for each in dataclasses.fields(o) if not each.name.startswith("_")}
         # Fall back to the relay's own encoder. Skip the size limit, which is applied to the whole payload later.

@@ -196,3 +196,15 @@ class Account:
 @pytest.mark.parametrize("key", ["1", 1])
 def test_a_pydantic_dataclass_hides_what_a_model_would(encode, key):
     assert json.loads(encode({key: [Account("ann", "4242")]})) == {"1": [{"name": "ann", "card": "42"}]}
+
+
+def test_a_reply_accepts_what_any_dataclass_may_hold_in_a_pydantic_dataclass():
+    @pydantic_dataclass
+    class Receipt:
+        at: datetime
+        rate: float
+
+    receipt = Receipt(datetime(2026, 1, 2, 3, 4), math.nan)
+    assert json.loads(as_json(receipt)) == {"at": "2026-01-02T03:04:00", "rate": None}
+    with pytest.raises(InvalidEventError, match="no time zone"):
+        encode_data(receipt, 1000)

@@ -46,7 +46,7 @@ def _public(value: Any) -> Any:
             msgspec.structs.force_setattr(struct, name, _public(getattr(value, name)))
         return struct
     if is_pydantic_dataclass(value):
-        return dump_dataclass(value)
+        return dump_dataclass(value, strict=False)
     fields = dataclasses.fields(value) if dataclasses.is_dataclass(value) else getattr(value, "__attrs_attrs__", None)
     if fields is None:
         return value

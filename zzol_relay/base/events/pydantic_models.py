@@ -33,12 +33,16 @@ def is_pydantic_dataclass(value: object) -> bool:
     return hasattr(type(value), "__pydantic_serializer__") and dataclasses.is_dataclass(value)
 
 
-def dump_dataclass(value: Any) -> object:
-    """Dump a Pydantic dataclass like a model, so that its serializers and excluded fields apply."""
+def dump_dataclass(value: Any, *, strict: bool = True) -> object:
+    """Dump a Pydantic dataclass like a model, so that its serializers and excluded fields apply.
+
+    With ``strict``, reject naive datetimes and non-finite floats.
+    """
     dump = type(value).__pydantic_serializer__.to_python
     try:
         written = dump(value, mode="json", warnings=False)
-        check_dump(dump(value, warnings=False), written)
+        if strict:
+            check_dump(dump(value, warnings=False), written)
     except (ValueError, TypeError) as error:
         raise unencodable(f"the dataclass {type(value).__name__} is not JSON: {error}") from None
     if not isinstance(written, dict):
