@@ -13,14 +13,16 @@ from asgiref.sync import async_to_sync, sync_to_async
 from channels.testing import WebsocketCommunicator
 from django.contrib import auth
 from django.contrib.auth.backends import ModelBackend
+from django.contrib.auth.base_user import AbstractBaseUser
 from django.contrib.auth.models import Permission, User
 from django.contrib.contenttypes.models import ContentType
 from django.contrib.sessions.models import Session
 from django.core.cache.backends.redis import RedisCache
 from django.core.handlers.asgi import ASGIHandler
 from django.db import connection, transaction
-from django.db.models import F
+from django.db.models import BinaryField, F
 from django.test import override_settings
+from django.test.utils import isolate_apps
 
 from tests.django.hub_server import Served, orm, serve, site  # noqa: F401 - fixtures
 from tests.django.project import logins
@@ -102,6 +104,26 @@ async def test_a_pydantic_dataclass_keeps_its_masks(site, serve):
     await orm(publish, "room:A", "paid", wallet)
     await until(lambda: ann.data)
     assert [ann.snapshot, *reply["data"], *ann.data] == [{"card": "42"}] * 4
+
+
+async def test_a_user_may_have_a_binary_field_that_is_null(site, serve, monkeypatch):
+    with isolate_apps("tests.django.project.shop"):
+
+        class Account(AbstractBaseUser):
+            passkey = BinaryField(null=True)
+
+            class Meta:
+                app_label = "shop"
+
+    def get_user(self, user_id):
+        return Account(pk=user_id, password=login.user.password, passkey=passkey)
+
+    passkey = None
+    login = await orm(logins.log_in, "ann")
+    monkeypatch.setattr(ModelBackend, "get_user", get_user)
+    ann = await serve(recheck=0.05).enter(login)
+    passkey = b"new"
+    assert (await ann.push())["unsubscribe"]["reason"] == "the user has changed"
 
 
 async def test_per_user_goes_by_the_primary_key_of_the_user(site, serve):

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 from asgiref.sync import iscoroutinefunction, sync_to_async
 from django import db
 from django.db import connections, transaction
+from django.utils.encoding import is_protected_type
 
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.background.callables import without_partials
@@ -210,11 +211,17 @@ def _account_of(session_key: str | None) -> _Account:
     if not hasattr(user, "_meta"):
         return _Account(user, 0)
     ignored = {"last_login", *user.get_deferred_fields()}
-    fields = [each.value_to_string(user) for each in user._meta.concrete_fields if each.attname not in ignored]
+    fields = [_comparable(each, user) for each in user._meta.concrete_fields if each.attname not in ignored]
     # Django caches the permissions on this user object, so callbacks see exactly the ones in the hash.
     with reading_from_primary():
         permissions = user.get_all_permissions() if hasattr(user, "get_all_permissions") else ()
     return _Account(user, hash((repr(fields), frozenset(permissions))))
+
+
+def _comparable(field: Any, user: Any) -> Any:
+    """Return a field's value as Django's serializers do. Some fields, such as ``BinaryField``, can't convert None."""
+    value = field.value_from_object(user)
+    return value if is_protected_type(value) else field.value_to_string(user)
 
 
 def _login(client: Client) -> Login:
