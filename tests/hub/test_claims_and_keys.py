@@ -15,11 +15,12 @@ from zzol_relay.hub import Grant, TokenError, TokenExpiredError, Tokens
 pytestmark = pytest.mark.newest
 
 KEY = "k" * 32
+ANN = {"sub": "ann", "expire_at": 0}
 PASTED = ["\ufeff{}", "{}\n", "{}\r", "{}\r\n", '"{}"', "'{}'", '\ufeff"{}"\r\n']
 
 
 def signed(key=KEY, **claims):
-    return jwt.api_jws.encode(json.dumps({"sub": "ann", **claims}).encode(), key, "HS256")
+    return jwt.api_jws.encode(json.dumps({**ANN, **claims}).encode(), key, "HS256")
 
 
 @pytest.mark.parametrize("form", PASTED)
@@ -40,13 +41,13 @@ def test_a_pasted_public_key(escaped):
     private = ec.generate_private_key(ec.SECP256R1())
     pem = private.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
     tokens = Tokens({"a": '\ufeff"{}"'.format(pem.replace("\n", "\\n" if escaped else "\r\n"))})
-    assert tokens.check(jwt.encode({"sub": "ann"}, private, "ES256")) == Grant("ann")
+    assert tokens.check(jwt.encode(ANN, private, "ES256")) == Grant("ann")
 
 
 @pytest.mark.filterwarnings("ignore:The HMAC key")
 @pytest.mark.parametrize("algorithm", ["HS256", "HS384", "HS512"])
 def test_a_secret_serves_for_each_hmac(algorithm):
-    assert Tokens({"a": KEY}).check(jwt.encode({"sub": "ann"}, KEY, algorithm)).user == "ann"
+    assert Tokens({"a": KEY}).check(jwt.encode(ANN, KEY, algorithm)).user == "ann"
 
 
 @pytest.mark.parametrize(
@@ -54,9 +55,9 @@ def test_a_secret_serves_for_each_hmac(algorithm):
     [
         ({"iss": "any"}, Grant("ann")),
         ({"iat": 9e9, "jti": "x", "meta": {}, "channels": ["room:A"], "subs": {}}, Grant("ann")),
-        (dict.fromkeys(["sub", "exp", "nbf", "jti", "aud", "allow", "channel", "expire_at", "b64info"]), Grant("")),
+        (dict.fromkeys(["sub", "exp", "nbf", "jti", "aud", "allow", "channel", "b64info"]), Grant("")),
         ({"channel": ""}, Grant("ann")),
-        ({"exp": 9e9 + 0.5}, Grant("ann", expires=9e9 + 0.5)),
+        ({"exp": 9e9 + 0.5, "expire_at": None}, Grant("ann", expires=9e9 + 0.5)),
         ({"exp": 9e9, "expire_at": 8e9}, Grant("ann", expires=8e9)),
         ({"exp": 9e9, "expire_at": 0}, Grant("ann")),
         ({"exp": 9e9, "expire_at": -1}, Grant("ann")),
@@ -93,6 +94,23 @@ def test_a_refusal_names_the_claim(claims, cause):
 def test_a_token_for_an_audience_is_refused_by_a_server_without_one(audience):
     with pytest.raises(TokenError, match="token_audience") as refusal:
         Tokens({"a": KEY}).check(signed(aud=audience))
+    assert len(str(refusal.value)) <= 123, "it must fit into a close frame"
+
+
+@pytest.mark.parametrize(
+    ("claims", "advice"),
+    [
+        ({}, "add exp"),
+        ({"exp": None, "expire_at": None}, "add exp"),
+        ({"channel": "room:A"}, "add exp"),
+        ({"exp": 1_800_000_000_000}, "milliseconds"),
+        ({"exp": 9e9, "expire_at": 1_800_000_000_000}, "milliseconds"),
+    ],
+)
+def test_a_token_is_not_valid_forever_by_mistake(claims, advice):
+    with pytest.raises(TokenError, match=advice) as refusal:
+        Tokens({"a": KEY}).check(jwt.encode({"sub": "ann", **claims}, KEY))
+    assert not isinstance(refusal.value, TokenExpiredError), "a new token would have the same mistake"
     assert len(str(refusal.value)) <= 123, "it must fit into a close frame"
 
 

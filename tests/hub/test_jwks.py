@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import json
 import time
 
 import jwt
@@ -18,6 +19,7 @@ from zzol_relay.telemetry import LoopFailed
 
 pytestmark = pytest.mark.newest
 
+CLAIMS = {"sub": "ann", "iss": "login", "exp": 9e9}
 KEYS = {
     "old": (ec.generate_private_key(ec.SECP256R1()), "ES256"),
     "new": (ed25519.Ed25519PrivateKey.generate(), "EdDSA"),
@@ -32,9 +34,7 @@ def public(name, **more):
 
 
 def signed(name, kid=None, **claims):
-    return jwt.encode(
-        {"sub": "ann", "iss": "login", **claims}, *KEYS[name], headers={} if kid == "" else {"kid": kid or name}
-    )
+    return jwt.encode(CLAIMS | claims, *KEYS[name], headers={} if kid == "" else {"kid": kid or name})
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ async def test_a_new_key_works_at_once_and_a_removed_one_stops(site, serve, monk
     served = await serve(tokens=Tokens({"own": SECRET}, jwks_url=site.url("keys"), issuer="login"))
     peer = await served.open()
     assert "client" in await peer.ask("connect", token=signed("old"))
-    assert await connect(served, jwt.encode({"iss": "login"}, SECRET)) == "in"
+    assert await connect(served, jwt.encode(CLAIMS, SECRET)) == "in"
     assert await connect(served, signed("old", kid="")) == "in"
     assert len(site.seen) == 1
     site.answers["keys"] = {"keys": [public("new")]}
@@ -120,8 +120,8 @@ async def test_only_public_keys_for_signatures_count(site, serve, monkeypatch):
         signed("new", aud="game"),
         signed("rsa", aud="game"),
         signed("new", kid="old", aud="game"),
-        jwt.encode({"aud": "game"}, SECRET, headers={"kid": "secret"}),
-        jwt.encode({"aud": "game"}, None, "none", headers={"kid": "old"}),
+        jwt.encode(CLAIMS | {"aud": "game"}, SECRET, headers={"kid": "secret"}),
+        jwt.encode(CLAIMS | {"aud": "game"}, None, "none", headers={"kid": "old"}),
         "not.a.token",
     ):
         assert await connect(served, token) == 3500
@@ -134,7 +134,7 @@ async def test_a_new_key_under_the_same_id_costs_one_fetch(site, serve, monkeypa
     replacement = ec.generate_private_key(ec.SECP256R1())
     published = jwt.get_algorithm_by_name("ES256").to_jwk(replacement.public_key(), as_dict=True)
     site.answers["keys"] = {"keys": [published | {"kid": "old"}]}
-    assert await connect(served, jwt.encode({"iss": "login"}, replacement, "ES256", headers={"kid": "old"})) == "in"
+    assert await connect(served, jwt.encode(CLAIMS, replacement, "ES256", headers={"kid": "old"})) == "in"
     assert len(site.seen) == 2
     assert await connect(served, signed("old", exp=time.time() - 60)) == (109, True)
     assert await connect(served, signed("old")) == 3500
@@ -186,7 +186,7 @@ async def test_a_key_with_its_private_part_is_not_used(site, caplog, fields):
 async def test_a_token_may_name_its_algorithm_ed25519(site, published_as):
     signer = jwt.PyJWS(algorithms=[])
     signer.register_algorithm("Ed25519", jwt.get_algorithm_by_name("EdDSA"))
-    token = signer.encode(b'{"sub": "ann", "iss": "login"}', KEYS["new"][0], "Ed25519")
+    token = signer.encode(json.dumps(CLAIMS).encode(), KEYS["new"][0], "Ed25519")
     assert await accepts(site, public("new", alg=published_as), token)
 
 
@@ -196,16 +196,14 @@ async def test_a_coordinate_may_lack_its_leading_zero_or_have_one_more(site, siz
     key = ec.derive_private_key(379, ec.SECP256R1())
     published = jwt.get_algorithm_by_name("ES256").to_jwk(key.public_key(), as_dict=True)
     published["x"] = base64.urlsafe_b64encode(key.public_key().public_numbers().x.to_bytes(size)).decode()
-    assert await accepts(site, published, jwt.encode({"sub": "ann", "iss": "login"}, key, "ES256"))
+    assert await accepts(site, published, jwt.encode(CLAIMS, key, "ES256"))
 
 
 @pytest.mark.filterwarnings("ignore:The RSA key is")
 async def test_a_short_key_is_refused_and_the_log_names_it(site, caplog):
     short = rsa.generate_private_key(65537, 1024)
     published = jwt.get_algorithm_by_name("RS256").to_jwk(short.public_key(), as_dict=True)
-    assert not await accepts(
-        site, published | {"kid": "tiny", "alg": None}, jwt.encode({"sub": "ann", "iss": "login"}, short, "RS256")
-    )
+    assert not await accepts(site, published | {"kid": "tiny", "alg": None}, jwt.encode(CLAIMS, short, "RS256"))
     assert "kid=tiny" in caplog.text
 
 

@@ -214,7 +214,7 @@ async def test_a_subscription_token_with_a_client_works_only_on_that_connection(
     second = await served.peer()
 
     def token(client):
-        return jwt.encode({"sub": "ann", "channel": "room:A", "client": client}, KEY)
+        return jwt.encode({"sub": "ann", "channel": "room:A", "client": client, "expire_at": 0}, KEY)
 
     # After a reconnect, a library tries its old token first. With 109 it asks for a new one.
     assert refusal(await second.subscribe(token=token(first.id))) == (109, True)
@@ -224,7 +224,8 @@ async def test_a_subscription_token_with_a_client_works_only_on_that_connection(
     for own in (first.id, "", None):
         assert await first.ask("sub_refresh", channel="room:A", token=token(own)) == {}
     # In the token of a connection, other services mean something else by it.
-    assert "client" in await (await served.open()).ask("connect", token=jwt.encode({"client": {"name": "web"}}, KEY))
+    of_a_provider = jwt.encode({"client": {"name": "web"}, "exp": 9e9}, KEY)
+    assert "client" in await (await served.open()).ask("connect", token=of_a_provider)
 
 
 @pytest.mark.extended
@@ -234,7 +235,7 @@ async def test_the_official_client_gets_in_after_these_refusals(serve, site):
     served = await serve(backend=backend(site, "connect"))
 
     def token(client_id):
-        return jwt.encode({"sub": "ann", "channel": "room:A", "client": client_id}, KEY)
+        return jwt.encode({"sub": "ann", "channel": "room:A", "client": client_id, "expire_at": 0}, KEY)
 
     async def new_token(channel):
         return token(site.asked("connect")[-1]["client"])

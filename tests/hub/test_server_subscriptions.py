@@ -29,7 +29,7 @@ async def backend(sqlite_engine, make_relay, serve, monkeypatch):
 
 
 def signed(**claims):
-    return jwt.encode({"sub": "ann", **claims}, b"k" * 32)
+    return jwt.encode({"sub": "ann", "exp": 9e9, **claims}, b"k" * 32)
 
 
 @pytest.mark.extended

@@ -63,9 +63,10 @@ def test_tokens_of_centrifugo_are_accepted_with_each_kind_of_key():
     }
     tokens = Tokens({**public, "secret": OLD})
     for algorithm, key in {**private, "HS256": OLD}.items():
-        assert tokens.check(jwt.encode({"sub": "ann", "channel": "room:A"}, key, algorithm)) == Grant("ann", "room:A")
+        token = jwt.encode({"sub": "ann", "channel": "room:A", "exp": 9e9}, key, algorithm)
+        assert tokens.check(token) == Grant("ann", "room:A", expires=9e9)
     # Everybody knows the public key, so it must not work as a secret.
-    text = f"{_part({'alg': 'HS256'})}.{_part({'sub': 'ann'})}"
+    text = f"{_part({'alg': 'HS256'})}.{_part({'sub': 'ann', 'exp': 9e9})}"
     forged = base64.urlsafe_b64encode(hmac.digest(public["RS256"], text.encode(), "sha256")).rstrip(b"=").decode()
     with pytest.raises(TokenError):
         tokens.check(f"{text}.{forged}")

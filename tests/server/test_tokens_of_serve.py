@@ -20,7 +20,7 @@ def test_audience_issuer_and_leeway():
 
 
 def test_the_claims_channels_and_subs_count_only_if_that_is_turned_on():
-    token = jwt.encode({"sub": "ann", "channels": ["room:A"], "subs": {"room:B": {}}}, TOKEN_KEY)
+    token = jwt.encode({"sub": "ann", "exp": 9e9, "channels": ["room:A"], "subs": {"room:B": {}}}, TOKEN_KEY)
     grants = [
         Tokens({"k": TOKEN_KEY}).check(token),
         tokens_of(Settings(token_key=TOKEN_KEY)).check(token),

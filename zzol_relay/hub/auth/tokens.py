@@ -39,6 +39,8 @@ LEEWAY = 5.0
 _MAX_LENGTH = 64 * 1024
 """Large enough for a token that allows 128 channels with names of the maximum length."""
 _MIN_SECRET_BYTES = 32
+_MAX_EXPIRY = 1e12
+"""As seconds, this is the year 33658. As milliseconds, it is 2001."""
 _UNREADABLE = (jwt.PyJWTError, msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError)
 _HMAC_BLOCK = 64
 _SET_THE_AUDIENCE = "set token_audience, or audience in Python"
@@ -150,6 +152,14 @@ class _Claims(msgspec.Struct):
         if self.expire_at is not None:
             return self.expire_at if self.expire_at > 0 else math.inf
         return math.inf if self.exp is None else self.exp
+
+    def check_has_expiry(self) -> None:
+        """Raise ``TokenError`` if the token would be valid forever by mistake."""
+        times = [each for each in (self.exp, self.expire_at) if each is not None]
+        if not times:
+            raise TokenError('the token has no expiry: add exp, or "expire_at": 0 if it must be valid forever')
+        if max(times) > _MAX_EXPIRY:
+            raise TokenError("the token's expiry must be in seconds since 1970, not milliseconds")
 
     def grant(self, subscriptions: bool) -> Grant:
         info = _decode_claim(self.info, self.b64info)
@@ -332,6 +342,7 @@ class Tokens:
             raise TokenError(f"the token has an audience (aud), but the server has none; {_SET_THE_AUDIENCE}")
         if self._issuer and not _matches(claims.iss, self._issuer):
             raise TokenError("the token is not from the expected issuer (iss)")
+        claims.check_has_expiry()
         now = self._now()
         token_ends = math.inf if claims.exp is None else claims.exp
         if min(claims.expires, token_ends) <= now - self._leeway:

@@ -10,7 +10,7 @@ from zzol_relay.loadtest import Player
 
 
 async def join(player: Player) -> None:
-    token = jwt.encode({"sub": player.name}, os.environ["ZZOL_TOKEN_KEY"])
+    token = jwt.encode({"sub": player.name, "exp": int(time.time()) + 86400}, os.environ["ZZOL_TOKEN_KEY"])
     if player.seat == 0:
         await player.enter(f"user:#{player.name}", token)
         player.room.update(await player.rpc("create"))
