@@ -56,7 +56,7 @@ async def _main(directory: str, name: str, seed: str, *activities: str) -> None:
         return await relay.snapshot(channel, read)
 
     projection = project(relay)
-    rules = dict.fromkeys(relay.streams, Rules(subscribe="anyone", ephemeral=True))
+    rules = dict.fromkeys(relay.streams, Rules(subscribe="anyone", publish="anyone", ephemeral=True))
     hub = relay.hub(
         *relay.streams, tokens=TOKENS, anonymous=True, rules=rules,
         snapshot=snapshot if "snapshots" in activities else None,

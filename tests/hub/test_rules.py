@@ -115,6 +115,23 @@ async def test_a_durable_stream_takes_clients_messages_only_if_they_are_ephemera
         await ann.has(2)
 
 
+@pytest.mark.parametrize("publish", [Forward(), lambda member, data: None], ids=["forward", "callback"])
+def test_a_publish_handler_does_not_open_a_second_stream_by_default(sqlite_engine, make_relay, publish):
+    relay = make_relay(sqlite_engine, [Stream(name="chat"), Stream(name="news")], start=False)
+
+    def hub(**rules):
+        return relay.hub("chat", "news", tokens=TOKENS, publish=publish, rules=rules)
+
+    with pytest.raises(ConfigurationError, match=r"""publish rule to 'chat', 'news'.*Rules\(publish="nobody"\)"""):
+        hub()
+    with pytest.raises(ConfigurationError, match="publish rule to 'news':"):
+        hub(chat=Rules(publish="user"))
+    hub(news=Rules(publish="nobody"))
+    hub(news=Rules(subscribe="nobody"))
+    hub(chat=Rules(publish="user"), news=Rules(publish="anyone"))
+    relay.hub("chat", tokens=TOKENS, publish=publish)
+
+
 async def test_beyond_the_history_size_a_client_does_not_recover(serve, redis_client):
     rules = {"room": Rules(history=2), "chat": Rules(history=0)}
     server = await serve(rules=rules)

@@ -79,7 +79,7 @@ def play(make_relay, engine, database_url, relay_tables, tmp_path, monkeypatch):
 
     async def run(file, options="", tamper=None, **callbacks):
         limits = Limits(messages_per_second=1000, handshake_timeout=60, command_timeout=60)
-        rules = {"user": Rules(personal=True)}
+        rules = {"room": Rules(publish="anyone"), "user": Rules(personal=True, publish="anyone")}
         hub = relay.hub("room", "user", tokens=TOKENS, publish=publish, rules=rules, limits=limits, **callbacks)
         await asyncio.to_thread(Path("players.py").write_text, JOIN + file)
         async with hub, serving(tampered(application(relay, engine, hub), tamper)) as target:

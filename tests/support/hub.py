@@ -184,11 +184,14 @@ class Served:
 async def serving(relay: Any, adapter: str = "websockets", **options: Any) -> AsyncIterator[Served]:
     """Serve all streams of a relay. ``options`` are limits, or arguments of ``relay.hub()``.
 
-    A ``subscribe`` callback decides alone in the streams that have no rule for it.
+    A ``subscribe`` callback decides alone in the streams that have no rule for it, and so does ``publish``.
     """
     if options.get("subscribe"):
         rules = dict.fromkeys(relay.streams, Rules()) | options.get("rules", {})
         options["rules"] = {name: replace(each, subscribe=each.subscribe or "anyone") for name, each in rules.items()}
+    if options.get("publish"):
+        rules = dict.fromkeys(relay.streams, Rules()) | options.get("rules", {})
+        options["rules"] = {name: replace(each, publish=each.publish or "anyone") for name, each in rules.items()}
     given = {name: options.pop(name) for name in Limits.__dataclass_fields__ if name in options}
     limits = Limits(**timeouts.LIMITS | given)
     hub = relay.hub(*relay.streams, limits=limits, **{"tokens": TOKENS, **options})

@@ -122,6 +122,8 @@ class Hub:
         clients_may_publish = any(each.publish not in (None, "nobody") for each in rules.by_stream.values())
         if clients_may_publish and callbacks.publish is None:
             raise ConfigurationError("the rules let clients publish: give the hub publish=Forward(), or a callback")
+        if callbacks.publish is not None:
+            rules.check_publishers(with_inputs=callbacks.inputs)
         if backend is not None and backend.rpc and callbacks.rpc is not None:
             raise ConfigurationError("give the hub the callback rpc or the backend's URL for rpc, not both")
         self.limits = limits

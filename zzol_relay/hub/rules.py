@@ -44,7 +44,9 @@ class Rules:
     still requires a token that grants access.
     """
     publish: Publishers | None = None
-    """Which members may publish. Their messages go to the hub's ``publish`` handler, which may still refuse them."""
+    """Which members may publish. Their messages go to the hub's ``publish`` handler, which may still refuse them.
+    If clients could publish in several of the hub's streams, each needs this rule, unless it has ``inputs``.
+    """
     ephemeral: bool = False
     """Whether a durable stream accepts messages from ``Forward`` and the HTTP API. They aren't recorded, so only
     connected clients receive them, and they are missing from recovery and the history.
@@ -200,6 +202,21 @@ class Rulebook:
         for name in (each.record_joins for each in self.by_stream.values()):
             if name is not None and name not in streams:
                 raise ConfigurationError(f"record_joins: {name!r} is not one of the streams ({', '.join(streams)})")
+
+    def check_publishers(self, with_inputs: Collection[str]) -> None:
+        """Check that a ``publish`` handler opens no stream by accident.
+
+        If clients could publish in several streams, each must say so, with a rule or with a model for its inputs.
+        """
+        rules = self.by_stream
+        writable = [name for name, each in rules.items() if "nobody" not in (each.publish, each.subscribe)]
+        undecided = [name for name in writable if rules[name].publish is None and name not in with_inputs]
+        if undecided and len(writable) > 1:
+            names = ", ".join(map(repr, undecided))
+            raise ConfigurationError(
+                f"the hub's streams share its publish handler, so add a publish rule to {names}:"
+                ' Rules(publish="nobody") makes a stream read-only, and "anyone" lets every subscriber publish'
+            )
 
     def of(self, channel: str) -> Rules:
         """Return a channel's rules. If the hub doesn't serve the stream, the returned rules deny everything."""

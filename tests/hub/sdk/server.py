@@ -66,7 +66,7 @@ async def main(
 
     hub = relay.hub(
         "room", "chat", tokens=TOKENS, origins=[origin], presence=presence, limits=Limits(**limits),
-        rules=dict.fromkeys(("room", "chat"), Rules(subscribe="token")),
+        rules=dict.fromkeys(("room", "chat"), Rules(subscribe="token", publish="anyone")),
         subscribe=lambda member: member.key != "closed",
         snapshot=snapshot, publish=publish, rpc=rpc,
     )  # fmt: skip
