@@ -1,5 +1,7 @@
 """With a ``before_commit`` listener, the commit flushes a handler's changes."""
 
+import logging
+
 import pytest
 from sqlalchemy import event as events
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -45,5 +47,6 @@ async def test_a_failed_flush_is_logged_without_its_parameters(engine, make_rela
         await relay.publish("orders:A", "logged_in", TOKEN)
         await until(lambda: "entry is a dead letter" in caplog.text)
     await async_engine.dispose()
-    assert "INSERT INTO login" in caplog.text
-    assert TOKEN not in caplog.text
+    originals = "".join(logging.Formatter().formatException(each.exc_info) for each in caplog.records if each.exc_info)
+    assert "INSERT INTO login" in originals
+    assert TOKEN not in originals + caplog.text

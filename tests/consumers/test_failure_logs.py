@@ -7,12 +7,14 @@ import traceback
 import uuid
 
 import pytest
+from sqlalchemy import text
 
 from tests.support.consumers import add_entry, group_is_done
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import wait_until
 from zzol_relay.base.log import Message, get_logger
 from zzol_relay.base.reporting.repeated_tracebacks import RepeatedTracebacks
+from zzol_relay.base.reporting.tracebacks import redacting_exc_info
 from zzol_relay.cli.logs import JsonFormatter, TextFormatter
 
 
@@ -65,13 +67,38 @@ def test_a_formatter_that_redacts_exceptions_also_gets_the_repeats(caplog, monke
         def formatException(self, exc_info):
             return super().formatException(exc_info).replace("secret", "***")
 
-    logger = logging.getLogger("redacted")
-    monkeypatch.setattr(logger, "filters", [RepeatedTracebacks(lambda: 0.0)])
+    logger = get_logger("redacted").logger
+    monkeypatch.setattr(logger, "filters", [*logger.filters, RepeatedTracebacks(lambda: 0.0)])
     monkeypatch.setattr(logger, "handlers", [logging.StreamHandler()])
     logger.handlers[0].setFormatter(Redacting())
     for _ in range(2):
         logger.error(Message("failed", {}), exc_info=ValueError("secret"))
     assert [record.exc_text for record in caplog.records] == ["ValueError: ***"] * 2
+
+
+@ON_ONE_DATABASE
+@pytest.mark.usefixtures("relay_tables")
+def test_the_applications_log_handlers_print_no_event_data(start_consumer, redis_client, caplog):
+    def handler(session, event):
+        if event.key == "A":
+            raise LookupError(f"no wallet for {event.data}")
+        session.execute(text("SELECT (SELECT :card UNION SELECT 'second row')"), {"card": event.data.upper()})
+
+    for key in "AB":
+        add_entry(redis_client, key, b'"visa-4242"')
+    start_consumer(handler, max_attempts=1, consumer_lease=60.0)
+    wait_until(lambda: caplog.text.count("entry is a dead letter") == 2)
+    assert "visa-4242" not in caplog.text.lower()
+    assert "in handler\n" in caplog.text
+    assert "LookupError: no wallet for <data>" in caplog.text
+    originals = [str(record.exc_info[1]) for record in caplog.records if record.exc_info]
+    assert "no wallet for visa-4242" in originals, "error trackers need the exception"
+
+
+def test_logging_works_even_if_redaction_fails(caplog):
+    get_logger("unredactable").error("failed", exc_info=redacting_exc_info(ValueError("secret"), [object()]))
+    assert "ValueError" in caplog.text
+    assert "secret" not in caplog.text
 
 
 def test_a_record_factory_may_set_the_same_field(caplog, monkeypatch):

@@ -1,4 +1,4 @@
-"""Loggers that add the fields of ``extra`` to the message.
+"""Loggers that add the fields of ``extra`` to the message, and keep event data out of tracebacks.
 
 Most formatters, such as those of uvicorn and Django, print only the message and would hide these fields.
 """
@@ -10,6 +10,8 @@ import logging
 import math
 from collections.abc import Hashable, Mapping, MutableMapping
 from typing import Any
+
+from zzol_relay.base.reporting.tracebacks import redact_traceback
 
 _DEFERRED_FIELDS = "_zzol_fields"
 
@@ -74,7 +76,7 @@ def get_logger(name: str) -> _Logger:
     logger = logging.getLogger(name)
     if _add_deferred_fields not in logger.filters:
         # Run before the application's filters, so that they can see the fields.
-        logger.filters.insert(0, _add_deferred_fields)
+        logger.filters[:0] = [_add_deferred_fields, redact_traceback]
     return _Logger(logger)
 
 

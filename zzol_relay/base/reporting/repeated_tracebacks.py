@@ -12,7 +12,7 @@ import traceback
 from collections.abc import Callable, Hashable
 
 from zzol_relay.base.log import Message
-from zzol_relay.base.reporting.tracebacks import summary_without_data
+from zzol_relay.base.reporting.tracebacks import has_custom_exception_format, summary_without_data
 
 _INTERVAL_SECONDS = 60.0
 _MAX_TRACEBACKS = 1000
@@ -31,7 +31,7 @@ class RepeatedTracebacks(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         if record.exc_info and record.exc_info[1] is not None and isinstance(record.msg, Message):
             key = hash((record.msg.text, record.msg.fields.get("consumer"), _fingerprint(record.exc_info[1])))
-            if self._is_repeat(key) and not _has_custom_exception_format(record):
+            if self._is_repeat(key) and not has_custom_exception_format(record):
                 record.exc_text = summary_without_data(record.exc_info) + _REPEATED
         return True
 
@@ -49,20 +49,6 @@ class RepeatedTracebacks(logging.Filter):
 def summary_of_repeat(record: logging.LogRecord) -> str | None:
     """Return the one-line summary that replaces a repeated traceback, or None if the record isn't a repeat."""
     return record.exc_text if record.exc_text and record.exc_text.endswith(_REPEATED) else None
-
-
-def _has_custom_exception_format(record: logging.LogRecord) -> bool:
-    """Return whether a formatter overrides ``formatException``.
-
-    Setting ``exc_text`` would bypass the override, which the application may rely on to redact secrets.
-    """
-    standard = logging.Formatter.formatException
-    logger: logging.Logger | None = logging.getLogger(record.name)
-    while logger is not None:
-        if any(getattr(type(each.formatter), "formatException", standard) is not standard for each in logger.handlers):
-            return True
-        logger = logger.parent if logger.propagate else None
-    return False
 
 
 def _fingerprint(error: BaseException) -> Hashable:

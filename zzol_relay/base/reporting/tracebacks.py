@@ -1,11 +1,12 @@
-"""Format tracebacks for our commands' logs, keeping all frames but redacting messages as for dead letters.
+"""Format tracebacks for logs, keeping all frames but redacting messages as for dead letters.
 
-Redaction happens in the formatter, because error trackers need the original exception in the log record.
+Only the text is redacted, because error trackers need the original exception in the log record.
 """
 
 from __future__ import annotations
 
 import json
+import logging
 import textwrap
 import traceback
 from collections.abc import Iterator, Sequence
@@ -22,7 +23,7 @@ _CONTEXT = "\nDuring handling of the above exception, another exception occurred
 class _ExcInfo(tuple[type[BaseException], BaseException, TracebackType | None]):
     """An ``exc_info`` that carries the data to redact.
 
-    Other formatters and error trackers see an ordinary tuple. They would expose the data if it were a log record field.
+    Formatters and error trackers see an ordinary tuple. They would expose the data if it were a log record field.
     """
 
     data: Sequence[object] = ()
@@ -36,6 +37,31 @@ def redacting_exc_info(error: BaseException, *data: object) -> _ExcInfo:
     exc_info = _ExcInfo((type(error), error, error.__traceback__))
     exc_info.data = data
     return exc_info
+
+
+def redact_traceback(record: logging.LogRecord) -> bool:
+    """A log filter that sets the record's ``exc_text``, which ``logging.Formatter`` prints instead of its exception."""
+    if record.exc_info and record.exc_info[1] is not None and not has_custom_exception_format(record):
+        try:
+            record.exc_text = format_without_data(record.exc_info)
+        except Exception:
+            # Unlike a formatter's error, a filter's error would reach the code that logs.
+            record.exc_text = _name_of(type(record.exc_info[1]))
+    return True
+
+
+def has_custom_exception_format(record: logging.LogRecord) -> bool:
+    """Return whether a formatter overrides ``formatException``.
+
+    Setting ``exc_text`` would bypass the override, which the application may rely on to redact secrets.
+    """
+    standard = logging.Formatter.formatException
+    logger: logging.Logger | None = logging.getLogger(record.name)
+    while logger is not None:
+        if any(getattr(type(each.formatter), "formatException", standard) is not standard for each in logger.handlers):
+            return True
+        logger = logger.parent if logger.propagate else None
+    return False
 
 
 def format_without_data(exc_info: Sequence[object]) -> str:
