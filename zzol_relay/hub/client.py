@@ -186,7 +186,10 @@ class Client:
         self.write(Frames((self.codec.encode(reply),), self.codec.binary))
 
     def ping(self) -> int:
-        """Queue a ping behind everything written so far, and return the ping's number."""
+        """Queue a ping behind everything written so far, and return the ping's number.
+
+        :meta private:
+        """
         require_loop("client.ping()")
         self.reply({})
         self.pings += 1
@@ -197,7 +200,10 @@ class Client:
         self.owes_pong_since = None
 
     def acknowledge(self, reply: Reply) -> None:
-        """Acknowledge a publish after a short delay, so that the reply can share a system call with the event."""
+        """Acknowledge a publish after a short delay, so that the reply can share a system call with the event.
+
+        :meta private:
+        """
         if get_ident() != self._thread and self._loop.hand_over(self.acknowledge, reply):
             return
         frames = Frames((self.codec.encode(reply),), self.codec.binary)
@@ -239,7 +245,10 @@ class Client:
         return self._buffered_bytes() + self._queued_bytes <= self._limits.max_buffered // 4
 
     def write(self, frames: Frames) -> None:
-        """Write at the end of this loop iteration, batched with the client's other messages."""
+        """Write at the end of this loop iteration, batched with the client's other messages.
+
+        :meta private:
+        """
         if get_ident() != self._thread and self._loop.hand_over(self.write, frames):
             return
         if self._queued_bytes > _MAX_JOINED_BYTES:
@@ -272,7 +281,10 @@ class Client:
         return self.flush()
 
     def flush(self) -> int:
-        """Write the queued messages immediately, and return their size in bytes."""
+        """Write the queued messages immediately, and return their size in bytes.
+
+        :meta private:
+        """
         if get_ident() != self._thread and self._loop.hand_over(self.flush):
             return 0
         queued = self._queued
