@@ -99,6 +99,7 @@ class FlaskRelay:
         data: Any = None,
         *,
         at: datetime | timedelta | str | None = None,
+        name: str | None = None,
     ) -> Event:
         """Record an event, like ``Relay.record``. Flush the session first if the event needs a generated key.
 
@@ -108,7 +109,7 @@ class FlaskRelay:
             relay.record(db.session, f"room:{room.id}", "created")
             db.session.commit()
         """
-        return self.current.record(target, channel, type, data, at=at)
+        return self.current.record(target, channel, type, data, at=at, name=name)
 
     def listener(self, stream: str, *, on_loss: Callable[[Loss], None] | None = None) -> Callable[[L], L]:
         """Subscribe the decorated function to a stream, like ``Relay.subscribe``, in each process serving requests.

@@ -1,0 +1,26 @@
+"""Named timers through the Flask extension."""
+
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import text
+
+from zzol_relay import Stream, migrate
+from zzol_relay.flask import FlaskRelay
+
+
+def test_a_named_timer_replaces_the_previous_one_and_can_be_canceled(tmp_path):
+    app = Flask(__name__)
+    app.config["SQLALCHEMY_DATABASE_URI"] = f"sqlite:///{tmp_path}/game.db"
+    db = SQLAlchemy(app)
+    relay = FlaskRelay(db, [Stream(name="room")])
+    relay.init_app(app)
+    with app.app_context():
+        migrate(db.engine)
+        for turn in (1, 2):
+            timer = relay.record(db.session, "room:A", "time_up", turn, at="1h", name="turn")
+            db.session.commit()
+        assert db.session.scalars(text("SELECT event_id FROM zzol_outbox_scheduled")).all() == [timer.event_id.bytes]
+        assert relay.current.cancel(db.session, channel="room:A", name="turn")
+        db.session.commit()
+        relay.current.stop()
+        db.engine.dispose()
