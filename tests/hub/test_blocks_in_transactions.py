@@ -4,12 +4,13 @@ import uuid
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from sqlalchemy import Engine, event, text
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session
 
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.directives import player
-from tests.support.outbox import column
+from tests.support.outbox import column, execute
 from tests.support.waiting import until
 from zzol_relay import ConfigurationError, RecordingError, UnknownStreamError
 from zzol_relay.hub import RefusedError
@@ -60,6 +61,33 @@ def test_a_rollback_undoes_a_block_and_a_refusal_leaves_the_session_usable(engin
     assert column(engine, BLOCKED) == [str(uuid.UUID(int=0)).encode(), b"42"]
     with engine.begin() as connection, pytest.raises(RecordingError):
         producer.block(connection, "eve")
+
+
+@ON_ONE_DATABASE
+def test_a_wave_of_bans_does_not_count_the_table_for_each_user(engine, relay_tables, producer, monkeypatch):
+    def note(connection, cursor, statement, *_):
+        if "count(*)" in statement and "relay_block" in statement:
+            counts.append(statement)
+
+    counts = []
+    monkeypatch.setattr("zzol_relay.hub.sql.blocks._RECOUNT_SECONDS", 600)
+    event.listen(Engine, "before_cursor_execute", note)
+    try:
+        with producer.begin(engine) as connection:
+            for user in range(50):
+                producer.block(connection, user)
+    finally:
+        event.remove(Engine, "before_cursor_execute", note)
+    assert (len(counts), len(column(engine, BLOCKED))) == (1, 50)
+
+
+@ON_ONE_DATABASE
+def test_a_block_does_not_start_the_snapshot_of_its_transaction(engine, relay_tables, producer):
+    execute(engine, "CREATE TABLE account (id INT PRIMARY KEY)")
+    with producer.begin(engine) as connection:
+        producer.block(connection, "eve")
+        execute(engine, "INSERT INTO account VALUES (1)")
+        assert connection.scalar(text("SELECT COUNT(*) FROM account")) == 1
 
 
 @ON_ONE_DATABASE

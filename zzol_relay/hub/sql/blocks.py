@@ -33,6 +33,7 @@ _COUNTER = "block revision"
 """The row in ``relay_duty`` whose ``progress`` is the highest revision."""
 _EPOCH = datetime(1970, 1, 1)
 _MICROSECOND = timedelta(microseconds=1)
+_RECOUNT_SECONDS = 1.0
 
 
 class NewRows(NamedTuple):
@@ -53,6 +54,8 @@ class BlockStore:
         self._select_new = _using_index(select(t).where(is_new), t, "revision")
         due = select(t).where(t.c.copy_due_at <= utc_now()).order_by(t.c.copy_due_at).limit(MAX_KEYS)
         self._select_due = _using_index(due, t, "copy_due")
+        self._room = 0
+        self._recount_at = 0.0
 
     def lack_of_access(self, error: BaseException) -> str | None:
         """Return what to do if the error means that the table or a grant is missing, or None for any other error."""
@@ -67,13 +70,30 @@ class BlockStore:
         t = qualified_tables(self._db, connection).block
         row_id = _row_id(user, channel)
         if ends != LIFTED:
-            others = _count_active(t).where(t.c.id != row_id)
-            if bytes_safe(connection).execute(others).scalar_one() >= change.MAX_BLOCKS:
-                raise too_many_blocks()
+            self._take_room(connection, t, row_id)
         ends_at = None if ends == LIFTED else _datetime(1000 * ends)
         kept_until = _datetime(1000 * end_of_copy(ends))
         upsert = _upsert_on_sqlite if self._db.is_sqlite else _upsert
         upsert(connection, t, row_id, user.encode(), channel.encode(), ends_at, kept_until)
+
+    def _take_room(self, connection: Connection, t: Table, row_id: bytes) -> None:
+        """Raise ``RefusedError`` unless there is room for this block.
+
+        A count reads every active block, so a wave of bans shares one for a second. Several processes can therefore
+        exceed the limit by what they write in that time.
+        """
+        if self._room <= 0 or time.monotonic() > self._recount_at:
+            others = _count_active(t).where(t.c.id != row_id)
+
+            def count(on: Connection) -> int:
+                return int(bytes_safe(on).execute(others).scalar_one())
+
+            lookups = self._db.lookups
+            active = lookups.read(connection, count, "READ UNCOMMITTED") if lookups else count(connection)
+            self._room, self._recount_at = change.MAX_BLOCKS - active, time.monotonic() + _RECOUNT_SECONDS
+            if active >= change.MAX_BLOCKS:
+                raise too_many_blocks()
+        self._room -= 1
 
     def write(self, user: str, channel: str, ends: int) -> Change:
         """Write a change, and return it as it was stored."""
