@@ -93,7 +93,7 @@ def test_ScheduledEventsLate(start, prometheus, runbook, engine):
         for hours in (1, 2):
             app.record(connection, "room:A", "round.ended", at=timedelta(hours=hours))
     with app.begin(engine) as forgotten:
-        app.record(forgotten, "room:A", "tap")
+        app.record_now(forgotten, "room:A", "tap")
         execute(engine, "UPDATE zzol_outbox_scheduled SET due_at = due_at - INTERVAL 62 MINUTE")
         prometheus.expect("ScheduledEventsLate", after=3)
         assert "Scheduled events are up to" in runbook.run()

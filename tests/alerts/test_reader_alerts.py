@@ -114,7 +114,7 @@ def test_ConsumerDeadLetters(start, stop, prometheus, runbook, engine):
     prometheus.expect(after=6)
 
 
-def test_ConsumerLostEntries(start, stop, prometheus, engine, redis_client):
+def test_ConsumerLostEntries(start, stop, prometheus, runbook, engine, redis_client):
     app = start("app", CONSUMED, Handler(broken=True), max_attempts=1000)
     record(app, engine)
     app.facts.wait_for(ConsumerFailed)
@@ -122,9 +122,13 @@ def test_ConsumerLostEntries(start, stop, prometheus, engine, redis_client):
     stop(app)
     redis_client.xtrim(KEY, maxlen=0, approximate=False)
     execute(engine, "DELETE FROM zzol_outbox_event")
-    start("repaired", CONSUMED, Handler())
+    repaired = start("repaired", CONSUMED, Handler())
     wait_until(lambda: prometheus.highest("consumer_entries") == 1)
     prometheus.expect("ConsumerLostEntries", after=1)
+    assert "1 event was deleted from stream room" in runbook.run()
+    runbook.run()
+    runbook.run(STREAM_KEY=KEY, CONSUMER="ranking")
+    assert "deleted:ranking" not in [finding.name for finding in repaired.diagnose()]
     prometheus.expect(after=11)
 
 
