@@ -408,7 +408,7 @@ def test_a_script_does_no_harm_and_would_be_noticed(servers, monkeypatch, wish, 
 @pytest.mark.release
 def test_a_fault_is_found_and_its_schedule_is_shrunk(servers, monkeypatch):
     settle = ClaimStore.settle
-    monkeypatch.setattr(ClaimStore, "settle", lambda *args: settle(*args[:4]))
+    monkeypatch.setattr(ClaimStore, "settle", lambda *args, **options: settle(*args[:4], **options))
     longer = dataclasses.replace(ROW_ID_USED_AGAIN, steps=(Backup(), *ROW_ID_USED_AGAIN.steps))
     shortest = shrink(servers, longer, "marked, but not sent")
     assert Backup() not in shortest.steps
