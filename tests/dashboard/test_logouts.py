@@ -45,7 +45,7 @@ def test_a_logout_deletes_those_that_no_session_can_outlive(admin, engine):
     for name, days in (("old", 31), ("recent", 29)):
         execute(engine, f"INSERT INTO zzol_relay_logout VALUES ('{name}', UTC_TIMESTAMP() - INTERVAL {days} DAY)")
     admin.post("/logout", {})
-    assert column(engine, "SELECT LENGTH(session_id) FROM zzol_relay_logout ORDER BY at") == [len("recent"), 16]
+    assert column(engine, "SELECT LENGTH(session_id) FROM zzol_relay_logout ORDER BY at") == [len("recent"), 24]
 
 
 @ON_ONE_DATABASE
@@ -91,10 +91,26 @@ def test_a_process_without_its_secret_shows_the_cause_only_after_the_right_passw
     right = visitor.log_in()
     assert (right.status, "locked" in right.text, right.headers["Set-Cookie"]) == (503, True, None)
     assert user.password not in right.text
-    assert "couldn&#39;t be stored" in visitor.post("/logout", {}).text
+    assert "couldn&#39;t be stored" in visitor.post("/logout", {}, Origin=f"http://127.0.0.1:{admin.port}").text
     assert visitor.cookies == {}
     change_user(engine, user, "ACCOUNT UNLOCK")
     assert visitor.log_in().status == 303
+
+
+@ON_ONE_DATABASE
+def test_a_process_without_its_secret_leaves_the_cookies_of_other_dashboards(
+    admin, visit, relay, engine, user, make_relay, sqlite_engine
+):
+    staging = visit(make_relay(sqlite_engine, worker=False, start=False))
+    staging.log_in()
+    change_user(engine, user, "ACCOUNT LOCK")
+    restarted = visit(relay)
+    both = admin.cookies | staging.cookies
+    restarted.cookies = dict(both)
+    elsewhere = restarted.post("/logout", {})
+    assert (elsewhere.status, "may still be logged in" in elsewhere.text, restarted.cookies) == (503, True, both)
+    as_before = restarted.post("/logout", {}, Origin=f"http://127.0.0.1:{admin.port}")
+    assert ("This browser is logged out" in as_before.text, restarted.cookies) == (True, staging.cookies)
 
 
 @ON_ONE_DATABASE

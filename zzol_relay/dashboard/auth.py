@@ -122,7 +122,8 @@ class Sessions:
     so changing a password ends all sessions. ``lifetime`` is in seconds.
 
     Browsers share cookies between the ports of a host, so the cookie's name is derived from the signing key. That keeps
-    another deployment's dashboard from overwriting it.
+    another deployment's dashboard from overwriting it. A process that can't read the secret doesn't know the name, so
+    a session's ID ends with a hash of the address at which it began.
     """
 
     def __init__(
@@ -176,17 +177,23 @@ class Sessions:
             earlier = None
         return self._limiter.reserve_attempt(network_of(client_of(request)) if earlier is None else earlier[1])
 
-    async def begin(self, name: str, role: Role) -> str:
+    async def begin(self, request: Request, name: str, role: Role) -> str:
         clean = "".join(char for char in name if char.isprintable()).strip()[:_MAX_NAME_LENGTH] or "operator"
-        return str((await self._signing()).dumps([clean, role, secrets.token_hex(8)]))
+        return str((await self._signing()).dumps([clean, role, secrets.token_hex(8) + _address_hash(request)]))
 
     async def cookie_name(self) -> str:
         """Return the name of this deployment's session cookie."""
         await self._signing()
         return self._cookie_name
 
-    def cookies_of(self, request: Request) -> list[str]:
-        """Return the names of the request's cookies that may hold this deployment's session, without any query."""
+    def own_cookies(self, request: Request) -> list[str]:
+        """Return the names of the form's cookies that are known to hold this deployment's session, without a query."""
+        names = self._possible_cookies(request)
+        if self._cookie_name:
+            return names
+        return [name for name in names if _unverified_id(request.cookies[name]).endswith(_address_hash(request))]
+
+    def _possible_cookies(self, request: Request) -> list[str]:
         return [name for name in request.cookies if name.startswith(self._cookie_name or _COOKIE_PREFIX)]
 
     async def end(self, request: Request) -> None:
@@ -196,7 +203,7 @@ class Sessions:
 
     async def _session(self, request: Request, max_age: int) -> tuple[str, Role, str] | None:
         # The name may take a database query, which a visitor without any session cookie must not cause.
-        if not self.cookies_of(request):
+        if not self._possible_cookies(request):
             return None
         return await self._decode(request.cookies.get(await self.cookie_name()), max_age)
 
@@ -221,6 +228,20 @@ class Sessions:
 def client_of(request: Request) -> str:
     """The client's address. Behind a proxy, the server must be set up to read it from the proxy's headers."""
     return request.client.host if request.client is not None else ""
+
+
+def _address_hash(request: Request) -> str:
+    """Return a hash of the dashboard's address, as seen by the browser that has sent this form."""
+    origin = request.headers.get("origin") or request.headers.get("host", "")
+    return hashlib.sha256(f"{origin} {request.scope.get('root_path', '')}".encode()).hexdigest()[:8]
+
+
+def _unverified_id(cookie: str) -> str:
+    """Return the session ID in a cookie without checking its signature, or '' if it has none."""
+    match URLSafeTimedSerializer("").loads_unsafe(cookie):
+        case _, [_, _, str(session_id)]:
+            return session_id
+    return ""
 
 
 def _same(secret: str, given: str) -> bool:

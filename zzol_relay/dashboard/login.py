@@ -24,6 +24,14 @@ from zzol_relay.operations.diagnosis.report import diagnose
 _log = get_logger("zzol_relay.dashboard")
 
 _MAX_PASSWORD_LENGTH = 1024
+_NOT_STORED = (
+    "This browser is logged out, but the logout couldn't be stored in the database. A copy of the session's cookie"
+    " would work until it expires, or until you change the password."
+)
+_NOT_LOGGED_OUT = (
+    "This browser may still be logged in, because the dashboard can't identify its session without the database. Log"
+    " out again once the database is back, or delete this site's cookies."
+)
 
 
 class Login:
@@ -54,7 +62,7 @@ class Login:
             _log.warning("wrong password for the dashboard", extra={"client": client})
             return again("Wrong password.", 401)
         try:
-            session = await sessions.begin(form.get("name"), role)
+            session = await sessions.begin(request, form.get("name"), role)
         except (SQLAlchemyError, SchemaError) as error:
             findings = diagnose(await self._site.live.latest(), self._site.settings)
             cause = mask_url(format_error(error))
@@ -79,14 +87,12 @@ class Login:
             await sessions.end(request)
         except (SQLAlchemyError, SchemaError, HTTPException) as error:
             _log.warning("a logout from the dashboard was not stored", extra={"error": type(error).__name__})
-            text = (
-                "This browser is logged out, but the logout couldn't be stored in the database. A copy of the session's"
-                " cookie would work until it expires, or until you change the password."
-            )
+            is_cleared = bool(sessions.own_cookies(request))
+            text = _NOT_STORED if is_cleared else _NOT_LOGGED_OUT
             if is_denied(error):
                 text += f" Grant the dashboard SELECT, INSERT and DELETE on {self._site.parts.logouts.table_name}."
-            response = self._site.login_form(request, "/", text, 503)
-        for name in (*sessions.cookies_of(request), SEARCH_COOKIE):
+            response = self._site.login_form(request, "/", text, 503, has_session=not is_cleared)
+        for name in (*sessions.own_cookies(request), SEARCH_COOKIE):
             response.delete_cookie(name, path=root(request) or "/")
         return response
 
