@@ -59,7 +59,8 @@ class HistoryPage:
         causes = [each for each in history.causes.values() if consumer in ("", each.source)]
         causes.sort(key=lambda each: (-each.dead, -each.failed, each.source, each.cause))
         since = history.start_of(0).replace(tzinfo=None)
-        endings = await self._site.fetch(self._site.parts.letter_endings, since) if causes else {}
+        dead = {(each.source, each.cause): each.dead for each in causes}
+        endings = await self._site.fetch(self._site.parts.letter_endings, since, dead) if causes else {}
         return self._site.render(
             request,
             "history.html",
@@ -91,7 +92,7 @@ def _consumer_totals(history: History) -> list[_Totals]:
 
 
 def _cause_row(total: CauseTotal, all_endings: Mapping[tuple[str, str], Endings]) -> _CauseRow:
-    endings = all_endings.get((total.source, total.cause), Endings())
+    endings = all_endings[total.source, total.cause]
     began = _format_whole_hour(total.first_hour)
     # The history knows only the hour. If the first dead letter is still stored, it has the minute.
     if endings.first_at and endings.first_at.replace(tzinfo=UTC).timestamp() // 3600 == total.first_hour:
