@@ -4,9 +4,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from sqlalchemy import URL, Engine, create_engine, inspect, text
+from sqlalchemy.exc import OperationalError
 from sqlalchemy.pool import NullPool
 
-from tests.base.database.schemas import REVISIONS, differences, settings, table_names
+from tests.base.database.schemas import REVISIONS, differences, run_statements, settings, table_names
 from tests.support.cli import run_cli_process
 from tests.support.outbox import column, execute, record
 from tests.support.waiting import wait_until
@@ -142,6 +143,23 @@ def test_waiting_for_a_long_transaction_lets_the_consumers_go_on(engine):
         consumer.exec_driver_sql("DELETE FROM zzol_inbox_dead_letter")
     assert migration.result() == REVISIONS[6:]
     assert differences(engine, "zzol_") == []
+
+
+@pytest.mark.extended
+def test_the_printed_sql_gives_up_on_a_long_transaction_and_restores_the_timeout(engine, monkeypatch):
+    migrate.upgrade(engine, settings(), "0006")
+    with monkeypatch.context() as patch:
+        patch.setattr(migrate, "_TABLE_WAITS_SECONDS", (1,))
+        script = migrate.migration_sql("mysql", settings(), since="0006")
+    impatient = create_engine(engine.url, connect_args={"read_timeout": 8}, pool_size=1)
+    with engine.connect() as dump:
+        dump.exec_driver_sql("SELECT * FROM zzol_inbox_checkpoint")
+        with pytest.raises(OperationalError, match="Lock wait timeout"):
+            run_statements(impatient, script)
+    execute(impatient, "SET SESSION lock_wait_timeout = 123")
+    run_statements(impatient, script)
+    assert (column(impatient, "SELECT @@lock_wait_timeout"), differences(engine, "zzol_")) == ([123], [])
+    impatient.dispose()
 
 
 @pytest.mark.extended

@@ -39,6 +39,15 @@ _TABLE_WAITS_SECONDS = (1, 1, 2, 2, 5, 5, 10, 10)
 """How long each attempt waits for a table. The waits grow, because slow handlers may never all be done at once."""
 _STATEMENT_TIMEOUT_SECONDS = 24 * 3600.0
 """Long enough for an ``ALTER TABLE`` on a large table."""
+_LIMIT_LOCK_WAITS = """\
+-- A statement that waits for a table blocks every new transaction on that table, so limit the wait.
+-- After a lock wait timeout, run the next two statements again, and continue with the one that failed.
+SET @zzol_wait = @@SESSION.lock_wait_timeout;
+
+SET SESSION lock_wait_timeout = {seconds};
+
+"""
+_RESTORE_LOCK_WAITS = "SET SESSION lock_wait_timeout = @zzol_wait;\n\n"
 
 
 def upgrade(
@@ -81,7 +90,10 @@ def migration_sql(dialect: str, settings: Settings, since: str | None = None) ->
         raise SchemaError(f"this release knows no revision {since!r}; its newest is {head_revision()}")
     output = io.StringIO()
     _run_alembic(settings, f"{since}:head" if since else "head", output=output, dialect=dialect)
-    return output.getvalue()
+    script = output.getvalue()
+    if dialect == "sqlite" or not script.strip():
+        return script
+    return _LIMIT_LOCK_WAITS.format(seconds=max(_TABLE_WAITS_SECONDS)) + script + _RESTORE_LOCK_WAITS
 
 
 def current_revision(database: Engine | AsyncEngine | str, settings: Settings) -> str | None:
