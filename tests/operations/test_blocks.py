@@ -3,12 +3,15 @@
 import html
 import json
 import re
+import time
 
 import pytest
 
 from tests.support.cli import run_cli
 from tests.support.dashboard import PASSWORD, READONLY
 from tests.support.databases import ON_ONE_DATABASE
+from tests.support.grants import create_user
+from tests.support.outbox import execute
 from zzol_relay.app.internals import process_of
 from zzol_relay.hub.blocks import change
 from zzol_relay.operations.diagnosis import blocks as diagnosis
@@ -18,6 +21,11 @@ pytestmark = ON_ONE_DATABASE
 
 def audit(relay):
     return [(each.actor, each.action, each.detail["user"]) for each in process_of(relay).tools.audit.page()][::-1]
+
+
+def lift_form(visitor):
+    fields = re.findall(r'"hidden" name="(\w+)" value="(.*?)"', visitor.get("/blocks").text)
+    return {name: html.unescape(value) for name, value in fields}
 
 
 def test_on_the_command_line(relay_tables, producer, child_env):
@@ -54,7 +62,7 @@ def test_in_the_dashboard(relay_tables, producer, admin, visit):
     assert "<b>" not in page
     assert "This user is not blocked" in admin.get("/blocks?user=joe").text
 
-    form = {name: html.unescape(value) for name, value in re.findall(r'"hidden" name="(\w+)" value="(.*?)"', page)}
+    form = lift_form(admin)
     reader = visit(password=PASSWORD, readonly_password=READONLY)
     reader.log_in(READONLY)
     assert "/blocks/lift" not in reader.get("/blocks").text
@@ -62,6 +70,27 @@ def test_in_the_dashboard(relay_tables, producer, admin, visit):
     assert admin.post("/blocks/lift", form).status == 303
     assert "Nobody is blocked" in admin.get("/blocks").text
     assert audit(producer) == [("ann (dashboard)", "block", user), ("ann (dashboard)", "unblock", user)]
+
+
+def test_lift_applies_once_and_only_to_the_block_that_the_operator_saw(relay_tables, producer, admin):
+    blocks = process_of(producer).tools.blocks
+    blocks.add("eve", None, time.time() + 600, actor="ann")
+    stale = lift_form(admin)
+    blocks.add("eve", None, None, actor="bob")
+    assert (admin.post("/blocks/lift", stale).status, blocks.count()) == (409, 1)
+    form = lift_form(admin)
+    assert [admin.post("/blocks/lift", form).place for _ in range(2)] == ["/blocks?done=lift"] * 2
+    assert (blocks.count(), [action for _, action, _ in audit(producer)]) == (0, ["block", "block", "unblock"])
+
+
+@pytest.mark.extended
+def test_the_page_names_a_missing_grant(relay_tables, engine, make_engine, make_relay, visit):
+    url = create_user(engine, "operator", without=("relay_block", "alembic"))
+    admin = visit(make_relay(make_engine(url), worker=False, start=False))
+    admin.log_in()
+    for page in (admin.get("/blocks"), admin.post("/blocks/add", {"user": "eve", "duration": "1 day"})):
+        assert re.search("lacks a privilege.*command denied.*zzol_relay_block", page.text)
+    execute(engine, f"DROP USER '{url.username}'@'127.0.0.1'")
 
 
 @pytest.mark.parametrize(("count", "levels"), [(3, []), (4, ["warning"]), (5, ["critical"])])

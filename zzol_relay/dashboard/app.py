@@ -16,7 +16,7 @@ from starlette.types import Scope
 
 from zzol_relay.base.config.parsing.times import Duration, to_seconds
 from zzol_relay.base.config.parsing.values import as_strings
-from zzol_relay.base.database.connections.errors import is_outage
+from zzol_relay.base.database.connections.errors import format_error, is_denied, is_outage
 from zzol_relay.base.errors import BrokerError, ConfigurationError, InvalidEventError, PausedError, SchemaError
 from zzol_relay.base.log import get_logger
 from zzol_relay.dashboard.audit import AuditPage
@@ -175,6 +175,11 @@ def _explain(error: Exception) -> tuple[int, str]:
             return 409, f"{error}."
         case BrokerError():
             return 503, f"This page needs Redis. {error}"
+        case SQLAlchemyError() if is_denied(error):
+            return 500, (
+                f"The dashboard's database user lacks a privilege: {format_error(error)}. To list the missing grants,"
+                " run 'zzol-relay check --role operator'."
+            )
         case SQLAlchemyError() if not is_outage(error):
             _log.error("the database refused a query of the dashboard", exc_info=error)
             return 500, f"The database rejected a query ({type(error).__name__}). See the dashboard's log for details."

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import datetime
 
 import orjson
 from starlette.exceptions import HTTPException
@@ -15,6 +16,7 @@ from starlette.routing import Route
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.pages import Site, root
+from zzol_relay.hub.sql.blocks import BlockReplacedError
 from zzol_relay.hub.wire.codes import RefusedError
 from zzol_relay.operations.formatting import parse_number
 
@@ -60,9 +62,8 @@ class _BlockPages:
         lift = self._site.parts.blocks.lift
         with _explaining_refusals():
             user = orjson.loads(form.get("user"))
-            was_blocked = await self._site.fetch(lift, user, form.get("channel") or None, actor=_actor(viewer))
-        if not was_blocked:
-            raise HTTPException(409, "This block has already ended.")
+            since = datetime.fromisoformat(form.get("since"))
+            await self._site.fetch(lift, user, form.get("channel") or None, actor=_actor(viewer), since=since)
         return RedirectResponse(f"{root(request)}/blocks?done=lift", 303)
 
 
@@ -81,5 +82,7 @@ def _explaining_refusals() -> Iterator[None]:
         yield
     except ValueError as error:
         raise HTTPException(400, f"This input is not valid: {error}.") from None
+    except BlockReplacedError:
+        raise HTTPException(409, "Nothing was lifted, because the block that you saw has been replaced.") from None
     except RefusedError as error:
         raise HTTPException(409, f"The block was refused: {error}.") from None

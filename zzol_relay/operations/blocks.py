@@ -43,9 +43,13 @@ class Blocks:
             raise ValueError(f"no process has a stream {stream!r}; there are {', '.join(known)}")
         self._store.write_as(actor or process_user(), *key, checked_end(until))
 
-    def lift(self, user: str, channel: str | None, *, actor: str | None = None) -> bool:
-        """Lift a block, and return whether the database had it. Raises ``ValueError`` for an invalid argument."""
-        return self._store.write_as(actor or process_user(), *checked_key(user, channel), LIFTED)
+    def lift(self, user: str, channel: str | None, *, actor: str | None = None, since: datetime | None = None) -> bool:
+        """Lift a block, and return whether the database had it. Raises ``ValueError`` for an invalid argument.
+
+        Pass the ``since`` of the block that you mean to get ``BlockReplacedError`` instead of lifting a newer one.
+        """
+        seen = None if since is None else round(since.timestamp() * 1e6)
+        return self._store.write_as(actor or process_user(), *checked_key(user, channel), LIFTED, seen=seen)
 
 
 def _block(change: Change) -> Block:

@@ -44,6 +44,10 @@ class NewRows(NamedTuple):
     """The IDs of the rows that have no revision yet."""
 
 
+class BlockReplacedError(Exception):
+    """The user was blocked anew after the operator had seen the block."""
+
+
 class BlockStore:
     """Stores blocks and unblocks. Methods without a ``connection`` argument run their own transactions."""
 
@@ -104,8 +108,12 @@ class BlockStore:
 
         return self._db.run("blocks", work)
 
-    def write_as(self, actor: str, user: str, channel: str, ends: int) -> bool:
-        """Write an operator's change with its audit entry. Return whether the user was blocked before."""
+    def write_as(self, actor: str, user: str, channel: str, ends: int, *, seen: int | None = None) -> bool:
+        """Write an operator's change with its audit entry. Return whether the user was blocked before.
+
+        ``seen`` is the ``at`` of the block that the operator means. If that block has ended, nothing is written. If
+        another one has replaced it, this raises ``BlockReplacedError``.
+        """
         detail: dict[str, Any] = {"user": user}
         if channel:
             detail["channel"] = channel
@@ -113,8 +121,14 @@ class BlockStore:
             detail["until"] = f"{_datetime(1000 * ends):%Y-%m-%d %H:%M:%S} UTC"
 
         def work(connection: Connection) -> bool:
-            before = connection.execute(self._select([_row_id(user, channel)])).first()
+            current = self._select([_row_id(user, channel)])
+            before = connection.execute(current if seen is None else current.with_for_update()).first()
             was_blocked = before is not None and _change(before).is_active
+            if seen is not None:
+                if before is None or not was_blocked:
+                    return False
+                if _change(before).at != seen:
+                    raise BlockReplacedError
             self.write_in(connection, user, channel, ends)
             action, affected = ("unblock", int(was_blocked)) if ends == LIFTED else ("block", 1)
             write_audit(connection, self._db.tables, actor=actor, action=action, affected=affected, detail=detail)
