@@ -6,6 +6,7 @@ import threading
 import types
 from urllib.parse import urlencode
 
+import msgspec
 import pytest
 from django.core.handlers.wsgi import WSGIHandler
 from django.core.servers.basehttp import ThreadedWSGIServer, WSGIRequestHandler
@@ -15,6 +16,8 @@ from django.urls import path, reverse
 from tests.django.project import logins
 from tests.django.project import settings as project_settings
 from tests.support.dashboard import Visitor, resume_form
+from tests.support.outbox import add_consumer_dead_letter
+from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError
 from zzol_relay.django import dashboard_urls, get_relay
 
@@ -88,6 +91,22 @@ def test_a_change_is_noted_with_the_name_of_the_user_and_other_sites_cannot_make
     assert admin.post("/pauses/pause", PAUSE | {"reason": "another"}).status == 409
     assert admin.post("/pauses/resume", resume_form(admin)).place.startswith("/ops/relay/pauses?")
     assert get_relay().pauses.list() == []
+
+
+@pytest.mark.extended
+def test_a_payload_search_leads_to_one_job_however_often_it_is_confirmed(visit, sqlite_engine):
+    add_consumer_dead_letter(sqlite_engine, 1, fields=msgspec.msgpack.encode({"data": b'"ORD-X"'}))
+    add_consumer_dead_letter(sqlite_engine, 2)
+    admin = visit("ann", "", is_staff=True, is_superuser=True)
+    letters = "/ops/relay/consumer-dead-letters"
+    results = admin.post(letters, {"payload": "ORD-X"}).place
+    preview = admin.get(f"{letters}/preview?do=discard-found&{results.partition('?')[2]}", Referer=results).text
+    assert f'href="{results}">Cancel' in preview
+    form = re.findall(r'"hidden" name="(\w+)" value="([^"]*)"', preview)
+    (job,) = {admin.post(f"{letters}/act", form).place for _ in range(2)}
+    wait_until(lambda: "Done." in admin.get(job).text)
+    assert [letter.id for letter in get_relay().consumer_dead_letters.list()] == [2]
+    assert len(get_relay().dead_letters.audit()) == 1
 
 
 @pytest.mark.extended
