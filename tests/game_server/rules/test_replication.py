@@ -72,10 +72,10 @@ def evening(chance: random.Random, steps: int) -> Play:
     return play
 
 
-def noise(chance: random.Random, before: list[Entry], entry_id: str) -> Entry:
+def noise(chance: random.Random, before: list[Entry], entry_id: str, *, may_repeat: bool) -> Entry:
     """An entry that must change nothing: a repeated one, one of another room, or an invalid one."""
     old = chance.choice(before)
-    match chance.randint(0, 4):
+    match chance.randint(0 if may_repeat else 2, 4):
         case 0 | 1:
             return Entry(entry_id, old.event_id, old.type, old.data)
         case 2:
@@ -90,13 +90,17 @@ def noise(chance: random.Random, before: list[Entry], entry_id: str) -> Entry:
 def with_noise(log: list[Entry], chance: random.Random) -> list[Entry]:
     """The log with noise between its entries. Their ids leave space for it."""
     noisy: list[Entry] = []
+    room = None
     for index, entry in enumerate(log):
         noisy.append(entry)
         milliseconds, _, number = entry.id.partition("-")
+        room, _ = apply_entry(room, entry)
+        # Even a repeated input shows that there is no outage, so it is only noise if the room knows that already.
+        is_heard = room is None or room.heard in (None, int(milliseconds))
         for more in range(1, 10):
             if chance.random() < 0.6:
                 break
-            noisy.append(noise(chance, log[: index + 1], f"{milliseconds}-{int(number) + more}"))
+            noisy.append(noise(chance, log[: index + 1], f"{milliseconds}-{int(number) + more}", may_repeat=is_heard))
     return noisy
 
 
