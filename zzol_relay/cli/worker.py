@@ -140,6 +140,8 @@ def _relay_with_schedules(options: Options) -> Relay:
     relay = make_relay(options.settings, [config.streams[name] for name in used])
     for schedule in config.recurring:
         process_of(relay).add_schedule(schedule)
+    # With streams, the relay would otherwise count as an application, which stays ready during an outage.
+    process_of(relay).become_worker()
     return relay
 
 

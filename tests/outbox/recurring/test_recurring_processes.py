@@ -12,9 +12,11 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column
 from tests.support.streams import entries
 from tests.support.waiting import wait_until
+from tests.support.web import answers, request
 from zzol_relay import migrate
 from zzol_relay.base.config.settings_file import read_file
 from zzol_relay.cli.context import Options
+from zzol_relay.embedded import free_port
 
 pytestmark = pytest.mark.extended
 
@@ -110,6 +112,17 @@ def test_a_command_records_the_schedule_in_its_file(command, run_child, cli_env,
     wait_until(lambda: entries(redis_client) or not child.running)
     assert child.running, child.lines
     assert entries(redis_client)[0].data == {"bonus": 1.5}
+
+
+def test_a_worker_with_schedules_is_not_ready_without_redis(run_child, cli_env, tmp_path):
+    (tmp_path / "relay.toml").write_text(SERVED)
+    run_cli("migrate", **cli_env)
+    port = free_port()
+    env = cli_env | {"ZZOL_REDIS_URL": f"redis://127.0.0.1:{free_port()}"}
+    child = run_child(WORKER, "--config", str(tmp_path / "relay.toml"), "worker", "--probe-port", str(port), **env)
+    answers(child, port)
+    wait_until(lambda: "Redis" in str(request(port, "/ready", "GET")[1]))
+    assert request(port, "/ready", "GET")[0] == 503
 
 
 @ON_ONE_DATABASE
