@@ -17,6 +17,7 @@ from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter, migrate
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
+from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.consumers.sql.groups import GroupStore
 from zzol_relay.operations.sql.history import HistoryStore
 from zzol_relay.operations.sql.logouts import LogoutStore
@@ -95,6 +96,19 @@ def test_an_hour_of_history_is_read(samples, database, monkeypatch):
 def test_a_heartbeat_names_its_list_of_schedules(samples, database):
     heartbeat = msgspec.json.decode(b'{"recurring_digest":"d9cea50eab0ac79ba5929198"}', type=Heartbeat)
     assert read_lists(database, [heartbeat]) == [{"room:A reset": "0 4 * * * (Asia/Seoul)"}]
+
+
+def test_a_heartbeat_has_its_latencies_and_consumers(samples, database, engine):
+    counters = (
+        b'{"ages":{"after_commit":[3,1]},"age_seconds":0.0042,"could_share":["billing"],'
+        b'"settings":{"consumers.billing.on_give_up":"compensates=True"}}'
+    )
+    instances = InstanceStore(database)
+    instances.beat(bytes(16), "app:1", "2.0.0", "app", "closed", {})
+    execute(engine, "UPDATE zzol_relay_instance SET counters = :counters", counters=counters)
+    (heartbeat,) = (each.heartbeat for each in instances.all())
+    assert (heartbeat.age_seconds, list(heartbeat.could_share)) == (0.0042, ["billing"])
+    assert heartbeat.settings == {"consumers.billing.on_give_up": "compensates=True"}
 
 
 def test_a_missed_occurrence_is_read(samples, database, engine):
