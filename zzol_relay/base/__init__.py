@@ -12,7 +12,6 @@ them:
 - ``config``: the settings of a single process.
 - ``effective_settings``: the settings that apply to the whole deployment.
 - ``requirements``: what the relay requires of MySQL and Redis.
-- ``early``: backward compatibility with the names used in early releases.
 
 The remaining modules are:
 
@@ -27,5 +26,6 @@ The remaining modules are:
 - ``pyjwt_versions``: passes keys to PyJWT in the form that its version expects.
 - ``listening``: opens the listening sockets for ``serve`` and the dashboard.
 - ``matched_texts``: parts of messages that the relay's own code looks for.
+- ``removed``: says what to write instead of a name that this release has removed.
 - ``plurals``: puts counts into messages.
 """

@@ -10,6 +10,7 @@ from typer.core import TyperGroup
 
 from zzol_relay.base.config.settings_file import load_settings, read_file
 from zzol_relay.base.errors import ConfigurationError
+from zzol_relay.base.removed import refuse_removed
 from zzol_relay.cli import logs
 from zzol_relay.cli.blocks import app as blocks
 from zzol_relay.cli.check import check
@@ -76,12 +77,13 @@ class _Program(TyperGroup):
                 formatter.write_dl(rows)
 
     def invoke(self, ctx: Any) -> Any:
-        """Run the command. If a global option was placed after the command name, tell the user to move it."""
+        """Run the command. If an option was removed, or belongs before the command name, say what to write."""
         try:
             return super().invoke(ctx)
         except Exception as error:
             # Typer does not export NoSuchOption.
             name = getattr(error, "option_name", None)
+            refuse_removed(f"{ctx.invoked_subcommand} {name}")
             option = next((each for each in self.params if name in each.opts), None)
             if option is None or type(error).__name__ != "NoSuchOption":
                 raise

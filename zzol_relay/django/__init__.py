@@ -21,6 +21,9 @@ To read the code, begin with ``events``. Throughout this package, a ``wrapper`` 
   checks, ``dashboard`` is a view, and ``testing`` provides test helpers.
 """
 
+from typing import TYPE_CHECKING
+
+from zzol_relay.base import removed as _removed
 from zzol_relay.django.asgi import with_hub
 from zzol_relay.django.blocks import block, unblock
 from zzol_relay.django.consumers import consumer
@@ -45,3 +48,10 @@ __all__ = [
     "unblock",
     "with_hub",
 ]
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        # In "from ... import", Python would replace an AttributeError's message with its own.
+        _removed.refuse_removed(name, ImportError)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
