@@ -1,19 +1,22 @@
 """Another server has become the primary. Connections to the old one stay open: they read old rows and cannot write."""
 
 import asyncio
+import uuid
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, create_engine, event
+from sqlalchemy import Engine, create_engine, event, text
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+from sqlalchemy.pool import NullPool
 
 from tests.support.consumers import FAST, ORDERS, Effects, order, write
-from tests.support.databases import TABLES
+from tests.support.databases import ON_ONE_DATABASE, TABLES
 from tests.support.outbox import execute, record
 from tests.support.streams import entries, statuses
 from tests.support.waiting import wait_until
-from zzol_relay import InboundEvent
+from zzol_relay import Event, InboundEvent, InvalidEventError, RecordingError, Stream
 from zzol_relay.embedded import DatabaseServer
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
@@ -22,7 +25,7 @@ pytestmark = pytest.mark.usefixtures("relay_tables")
 class Switched:
     """An engine whose new connections lead to the old primary until ``switch()``."""
 
-    def __init__(self, new: Engine, driver: str, **old: str) -> None:
+    def __init__(self, new: Engine, driver: str, **old: object) -> None:
         self._old = old
         url = new.url.set(drivername=f"mysql+{driver}")
         self.engine = create_engine(url) if driver == "pymysql" else create_async_engine(url)
@@ -84,3 +87,62 @@ async def test_consumers_find_the_new_primary(driver, engine, make_relay, facts)
         server.switch()
         await asyncio.to_thread(wait_until, lambda: effects.of("A") == [1])
     await server.dispose()
+
+
+@pytest.fixture(scope="module")
+def second_server() -> Iterator[DatabaseServer]:
+    with DatabaseServer(kind="mariadb") as server:
+        yield server
+
+
+@pytest.fixture
+def old_server(second_server: DatabaseServer, engine: Engine) -> Iterator[dict[str, object]]:
+    """The connect arguments for another server, which has the same database with empty tables."""
+    name = str(engine.url.database)
+    old = create_engine(second_server.create_database(name), poolclass=NullPool)
+    TABLES.metadata.create_all(old)
+    yield {"port": old.url.port, "user": old.url.username, "password": old.url.password or ""}
+    second_server.drop_database(name)
+
+
+def keeps_the_order(relay, session):
+    relay.record(session, "room:A", "first")
+    session.execute(text("DO 1"))
+    assert relay.record_now(session, "room:A", "second").sequence == 2
+
+
+def refuses_the_position(relay, session):
+    relay.record(session, "room:A", "first")
+    session.execute(text("DO 1"))
+    with pytest.raises(RecordingError, match="position"):
+        relay.position(session, "room:A")
+
+
+def refuses_a_recorded_id(relay, session):
+    recorded = relay.record(session, "room:A", "first")
+    session.commit()
+    for at in (None, "1h"):
+        with pytest.raises(InvalidEventError, match="event_id"):
+            relay.record(session, Event("room:A", "again", event_id=recorded.event_id), at=at)
+
+
+def cancels(relay, session):
+    assert relay.cancel(session, relay.record(session, "room:A", "timer", at="1h").event_id)
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("check", [keeps_the_order, refuses_the_position, refuses_a_recorded_id, cancels])
+@pytest.mark.parametrize("can_follow", [True, False])
+def test_lookups_ask_the_server_of_the_transaction(check, can_follow, engine, old_server, make_relay):
+    server = Switched(engine, "pymysql", **old_server)
+    streams = [Stream(name="room", durable=True)]
+    make_relay(engine, streams, start=False).run_once()
+    relay = make_relay(server.engine, streams, start=False, mode="polling")
+    with Session(server.engine) as session:
+        relay.record(session, Event("room:A", "opens_the_connection_for_lookups", event_id=uuid.uuid4()))
+    if can_follow:
+        server.switch()
+    with Session(engine) as session:
+        check(relay, session)
+    asyncio.run(server.dispose())

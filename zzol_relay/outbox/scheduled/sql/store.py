@@ -83,19 +83,13 @@ class ScheduledStore:
         An UPDATE that finds no row would take a gap lock, so look the row up first, and then lock only that row.
         """
         values = {"event": event_id.bytes}
-        row_id = self._waiting_row(connection, values)
-        if row_id is None and self._db.lookups is not None and self._db.lookups.reconnect_if_elsewhere(connection):
-            row_id = self._waiting_row(connection, values)
-        if row_id is None:
-            return False
-        return self._cancel.execute(connection, {**values, "row": row_id}, on_latest(connection)).rowcount == 1
-
-    def _waiting_row(self, connection: Connection, values: dict[str, Any]) -> Any:
         row_id = self._look_up(connection, self._find, values, "READ UNCOMMITTED")
         if row_id is None:
             # Another transaction may have canceled the event, and could still roll back. If so, wait for its outcome.
             row_id = self._look_up(connection, self._find, values, "READ COMMITTED")
-        return row_id
+        if row_id is None:
+            return False
+        return self._cancel.execute(connection, {**values, "row": row_id}, on_latest(connection)).rowcount == 1
 
     def _look_up(self, connection: Connection, query: PreparedSql, values: dict[str, Any], level: Level) -> Any:
         if self._db.lookups is None:
