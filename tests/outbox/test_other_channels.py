@@ -93,5 +93,5 @@ def test_at_each_statement_of_an_open_transaction(level, tables, engine, databas
             event.listen(session.connection(), "after_cursor_execute", let_another_pass)
             way(producer, session, f"room:{way.__name__}")
     assert waited == []
-    assert next(numbers) > 25
+    assert next(numbers) > 30
     assert column(engine, "SELECT COUNT(*) FROM zzol_outbox_event WHERE channel NOT LIKE 'room:old%'") == [11]
