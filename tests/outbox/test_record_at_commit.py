@@ -287,6 +287,22 @@ def test_an_event_keeps_its_class(relay, engine):
     assert (type(moved), moved.schema_version, moved.sequence) == (Moved, 2, 1)
 
 
+@ON_ONE_DATABASE
+def test_recording_does_not_register_another_subclass(relay, engine):
+    classes = {}
+
+    class Registered(Event):
+        def __init_subclass__(cls):
+            classes[cls.type] = cls
+
+    class Moved(Registered):
+        type = "moved"
+
+    with relay.begin(engine) as connection:
+        moved = relay.record(connection, Moved("room:A", "moved"))
+    assert (classes, type(moved), moved.sequence) == ({"moved": Moved}, Moved, 1)
+
+
 @pytest.mark.extended
 @ON_ONE_DATABASE
 async def test_an_event_that_the_commit_refuses_fails_only_its_own_handler(engine, make_relay):

@@ -25,10 +25,19 @@ def assign_sequence(copy: Event, numbered: Event) -> None:
     object.__setattr__(copy, "sequence", numbered.sequence)
 
 
+class _HiddenSubclass:
+    """Keeps the application's ``__init_subclass__`` from running, as it may need arguments or register the class."""
+
+    __slots__ = ()
+
+    def __init_subclass__(cls) -> None:
+        pass
+
+
 @functools.cache
 def _unnumbered_class(base: type) -> type:
     members = {"sequence": property(_refuse), "__eq__": _refuse, "__hash__": _refuse, "__repr__": _describe}
-    return type(base.__name__, (base,), {"__slots__": (), **members})
+    return type(base.__name__, (_HiddenSubclass, base), {"__slots__": (), **members})
 
 
 def _refuse(event: Event, other: object = None) -> NoReturn:
