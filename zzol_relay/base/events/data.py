@@ -16,7 +16,6 @@ import json
 import math
 import re
 import sys
-from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from decimal import Decimal
@@ -51,6 +50,7 @@ _DOWN, _UP = b"\x01", b"\xff"
 _AS_STEPS = bytes.maketrans(b"[{]}", 2 * _DOWN + 2 * _UP)
 _NOT_STRUCTURE = bytes(each for each in range(256) if each not in b'[]{}"')
 _QUICK_ROUNDS = 4
+_NEVER_FLOAT = frozenset({str, int, bool, type(None)})
 _NOT_FINITE = "NaN and infinities are not JSON"
 _CYCLE_ADVICE = (
     "The data is nested too deeply or has a cycle. If dataclass rows refer to each other, as with back_populates, pass"
@@ -320,10 +320,11 @@ def _has_non_finite(value: object) -> bool:
         return not math.isfinite(value)
     if isinstance(value, Enum):
         return _has_non_finite(value.value)
-    if isinstance(value, Mapping):
-        return any(map(_has_non_finite, value.values()))
-    if isinstance(value, Sequence) and not isinstance(value, str | bytes):
-        return any(map(_has_non_finite, value))
+    if isinstance(value, (dict, list, tuple)):
+        for each in value.values() if isinstance(value, dict) else value:
+            if type(each) not in _NEVER_FLOAT and _has_non_finite(each):
+                return True
+        return False
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return any(_has_non_finite(getattr(value, field.name)) for field in dataclasses.fields(value))
     return False
