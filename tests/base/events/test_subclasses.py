@@ -8,7 +8,7 @@ from typing import Generic, TypeVar, get_args
 import msgspec
 import pytest
 
-from zzol_relay import Event, InboundEvent
+from zzol_relay import Event, InboundEvent, InvalidEventError
 from zzol_relay.base.events.event import entry_fields
 from zzol_relay.base.events.event_defaults import complete
 
@@ -88,6 +88,17 @@ def test_the_entry_has_the_version_of_the_class(kind):
 def test_an_argument_wins_over_the_class(kind, given):
     assert kind("order:1", "paid", schema_version=given).schema_version == given
     assert kind.schema_version == 2
+
+
+@pytest.mark.parametrize("kind", [Slotted, Computed])
+def test_an_argument_that_cannot_win_is_refused(kind):
+    assert kind("order:1", "paid", {"cents": 5}, schema_version=2).schema_version == 2
+    with pytest.raises(InvalidEventError, match="read-only"):
+        kind("order:1", "paid", {"cents": 5}, schema_version=3)
+
+
+def test_a_copy_computes_its_properties_again():
+    assert dataclasses.replace(Computed("order:1", "paid", {"cents": 5}), data={}).schema_version == 1
 
 
 @pytest.mark.parametrize(("base", "required"), [(Event, {}), (InboundEvent, {"entry_id": "1-0"})])

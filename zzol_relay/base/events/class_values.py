@@ -12,6 +12,8 @@ import functools
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from zzol_relay.base.errors import InvalidEventError
+
 _LEFT_OUT = object()
 
 
@@ -44,14 +46,26 @@ def _finish_subclass(event: object, owner: Any, arguments: Mapping[str, Any]) ->
     fields = owner.__dataclass_fields__
     subclasses = [each for each in reversed(type(event).__mro__) if each not in owner.__mro__]
     attributes = {name: value for each in subclasses for name, value in vars(each).items() if name in fields}
+    read_only = []
     for name, attribute in attributes.items():
         given, default = arguments[name], fields[name].default
         is_empty = default is dataclasses.MISSING and given in (None, "")
-        if hasattr(attribute, "__set__"):
-            # Data descriptors (slots and property setters) need a value even if the argument was omitted.
-            _store(event, name, default if given is _LEFT_OUT else given)
-        elif given is not _LEFT_OUT and not is_empty:
-            _store(event, name, given)
+        is_given = given is not _LEFT_OUT and not is_empty
+        # Data descriptors (slots and property setters) need a value even if the argument was omitted.
+        is_descriptor = hasattr(attribute, "__set__")
+        if is_given or is_descriptor:
+            is_stored = _store(event, name, default if given is _LEFT_OUT else given)
+            if is_given and not is_stored and not (is_descriptor and _is_copy(arguments)):
+                read_only.append(name)
+    for name in read_only:
+        if getattr(event, name) != arguments[name]:
+            reason = f"{type(event).__name__} makes this field read-only; leave the argument out, or use another class"
+            raise InvalidEventError(name, reason)
+
+
+def _is_copy(arguments: Mapping[str, Any]) -> bool:
+    """``dataclasses.replace`` passes every field, including old results of properties that it computes anew."""
+    return all(each is not _LEFT_OUT for each in arguments.values())
 
 
 def _set_state(event: Any, state: Sequence[object]) -> None:
@@ -63,9 +77,10 @@ def _set_state(event: Any, state: Sequence[object]) -> None:
         _store(event, field.name, value)
 
 
-def _store(event: object, name: str, value: object) -> None:
-    # Skip read-only fields: properties without a setter, and class attributes on instances that have no __dict__.
-    try:  # noqa: SIM105 - suppress() would take longer than the assignment
+def _store(event: object, name: str, value: object) -> bool:
+    """Return False for a read-only field: a property without a setter, or a class attribute without a ``__dict__``."""
+    try:
         object.__setattr__(event, name, value)
     except AttributeError:
-        pass
+        return False
+    return True
