@@ -151,7 +151,7 @@ def test_a_plain_worker_does_not_undo_a_raise(start, stored, worker, engine, red
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("retention", "while_it_runs"), [("5s", "5000"), (0, "0")])
+@pytest.mark.parametrize(("retention", "while_it_runs"), [("5s", "3600000"), (0, "0")])
 def test_a_script_leaves_nothing_behind(start, stored, engine, redis_client, retention, while_it_runs):
     app = start(Stream(name="room", retention="1h"))
     start(name="worker")
@@ -187,12 +187,15 @@ def test_a_late_write_of_a_slow_process_does_not_bring_an_expired_retention_back
 
 
 def test_a_retention_is_raised_lowered_and_left_out(start, stored, engine, redis_client):
+    before = 0
     for retention, expected in (("1h", 3600), ("2h", 7200), ("30m", 1800), (None, 1800), ("10m", 600)):
         app = start(PLAIN if retention is None else Stream(name="room", retention=retention))
-        assert trimmed_after(redis_client) == f"{expected}000"
+        assert trimmed_after(redis_client) == f"{max(before, expected)}000"
         pass_ten_minutes(engine)
         wait_until(lambda expected=expected: stored().get("streams.room.retention") == expected)
+        wait_until(lambda expected=expected: trimmed_after(redis_client) == f"{expected}000")
         app.stop()
+        before = expected
 
 
 @pytest.mark.extended

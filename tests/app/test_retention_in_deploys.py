@@ -198,6 +198,17 @@ def test_a_stream_with_groups_is_trimmed_only_behind_a_group(start, left_by, eng
     assert left_by(app) == 100
 
 
+@pytest.mark.extended
+def test_a_script_that_runs_alone_trims_nothing(start, wait, redis_client):
+    add_old_entries(redis_client)
+    app = start(ENDLESS)
+    wait(600)
+    heartbeat(app)
+    stop(app)
+    publish_for_a_while(start(Stream(name="room", retention="5s")))
+    assert redis_client.xlen(KEY) == OLD_ENTRIES + 110
+
+
 def test_a_script_does_not_shorten_the_retention_of_a_stream_with_groups(start, wait, left_by):
     app = start(Stream(name="room", groups=True, retention=0))
     wait(600)

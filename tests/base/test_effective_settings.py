@@ -72,13 +72,23 @@ def test_the_retention_of_a_process(own, running, stored, holds):
         ([{GROUPS: False, RETENTION: 0}, {GROUPS: False, RETENTION: HOUR}], {}, (0, False)),
         ([{GROUPS: False}], {GROUPS: True, RETENTION: HOUR}, (HOUR, False)),
         ([{GROUPS: False}], {GROUPS: False, RETENTION: 60}, (600, False)),
-        ([{GROUPS: False, RETENTION: 60}], {GROUPS: False, RETENTION: HOUR}, (60, False)),
+        ([{GROUPS: False, RETENTION: 60}], {GROUPS: False, RETENTION: HOUR}, (HOUR, False)),
+        ([{GROUPS: False, RETENTION: 60}], {GROUPS: False}, (600, False)),
+        ([{GROUPS: False, RETENTION: 60}], {}, (60, False)),
         ([], {GROUPS: True, RETENTION: 60}, (60, True)),
         ([], {GROUPS: False}, (600, False)),
     ],
 )
 def test_the_trimming_of_a_stream(running, stored, trimming):
     assert EffectiveSettings(running=claims(*running), stored=stored).trimming_of("room") == trimming
+
+
+@pytest.mark.parametrize(
+    ("stored", "retention"), [({}, 60), ({GROUPS: True}, 600), ({RETENTION: HOUR}, HOUR), ({RETENTION: 60}, 60)]
+)
+def test_a_consumer_trims_by_a_shorter_retention_only_once_it_is_stored(stored, retention):
+    effective_settings = EffectiveSettings(running=claims({GROUPS: True, RETENTION: 60}), stored=stored)
+    assert effective_settings.retention_of(Stream(name="room", groups=True, retention=60)) == retention
 
 
 def test_0_is_for_ever_only_in_a_stream():

@@ -230,8 +230,15 @@ class EffectiveSettings:
 
     def retention_of(self, stream: Stream) -> float:
         """Return the retention period to use when this process trims the stream itself."""
-        retention: float = self.value(key_of(stream.name, "retention"), stream.retention)
+        key = key_of(stream.name, "retention")
+        retention: float = safest(key, [self.value(key, stream.retention), self._stored_retention(stream.name)])
         return retention
+
+    def _stored_retention(self, stream: str) -> Any:
+        """Return the period that applies until a shorter one is stored, or None if the stream is new."""
+        key = key_of(stream, "retention")
+        default = DEFAULT_STREAM_RETENTION if key_of(stream, "groups") in self.stored else None
+        return safest(key, [self.stored.get(key, default)])
 
     def trimming_of(self, stream: str) -> Trimming | None:
         """Return a stream's deployment-wide trimming settings, or None if the deployment doesn't know the stream."""
@@ -242,14 +249,14 @@ class EffectiveSettings:
         if groups is None:
             return None
         named = safest(retention_key, _values_of(retention_key, declarers))
-        stored = safest(retention_key, [self.stored.get(retention_key)])
-        retention = stored if named is None else named
-        # If any process relies on the default retention period, a shorter period applies only once it's stored. This
-        # keeps a short-lived script from reducing it.
+        stored = self._stored_retention(stream)
+        # A shorter period applies only once it's stored, so that a short-lived script can't trim the stream. That also
+        # holds for a new stream if any process relies on the default.
+        retention = safest(retention_key, [named, stored])
         one_leaves_it_out = any(retention_key not in process.values for process in declarers)
         is_confirmed = named is not None and named == stored
         if retention is None or (one_leaves_it_out and not is_confirmed):
-            retention = safest(retention_key, [DEFAULT_STREAM_RETENTION, named, stored])
+            retention = safest(retention_key, [DEFAULT_STREAM_RETENTION, retention])
         return Trimming(
             retention=safest(retention_key, [retention, *self._values_of_absent(retention_key)]),
             groups=safest(groups_key, [groups, *self._values_of_absent(groups_key)]),

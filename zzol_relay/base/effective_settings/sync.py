@@ -291,12 +291,9 @@ class SettingsSync(Part):
 
 
 def _retentions_without_consumers(reading: SettingsReading, trimmings: Mapping[str, Trimming]) -> dict[str, float]:
-    """Return the retention periods of the streams that have ``groups``, but no relay consumer in another process.
-
-    A shorter period applies only once it's stored, so that a one-off script can't delete a stream's history.
-    """
+    """Return the retention periods of the streams that have ``groups``, but no relay consumer in another process."""
     return {
-        name: reading.effective_settings.value(key_of(name, "retention"), trimming.retention, cautious=True)
+        name: trimming.retention
         for name, trimming in trimmings.items()
         if trimming.groups and name not in reading.consumed_streams
     }
