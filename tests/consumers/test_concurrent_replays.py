@@ -88,6 +88,25 @@ def test_each_replay_in_a_shared_transaction_has_its_own_outcome(engine, start_c
 
 
 @ON_ONE_DATABASE
+def test_a_replay_waits_although_another_process_has_finished_the_one_before(engine, start_consumer, effects):
+    calls = Counter()
+
+    def handler(session, event):
+        calls[event.data] += 1
+        if event.data == 1:
+            execute(engine, "UPDATE zzol_inbox_dead_letter SET status = 'DONE' WHERE id = :id", id=second)
+        if event.data == 3:
+            raise RetryLater("not yet", after=3600)
+        write(session, event)
+
+    add_replays(engine, [("A", 1), ("A", 2), ("A", 3), ("B", 4)])
+    (second,) = column(engine, "SELECT id FROM zzol_inbox_dead_letter WHERE sequence = 2")
+    start_consumer(handler, consumer_concurrency=1)
+    wait_until(lambda: effects.of("B") or calls[3] > 1)
+    assert calls == Counter([1, 3, 4])
+
+
+@ON_ONE_DATABASE
 def test_a_lost_transaction_costs_only_the_faulty_replay_its_attempt(engine, start_consumer, effects):
     def handler(session, event):
         write(session, event)

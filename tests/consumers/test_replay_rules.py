@@ -258,7 +258,7 @@ def start_webhook(make_shop, backend, start_consumer):
 @pytest.mark.usefixtures("of_a_newer_release")
 def test_a_webhook_gets_only_its_types(start_webhook, backend):
     relay = start_webhook(types=["order.paid"])
-    wait_until(lambda: backend.of("orders:B"))
+    wait_until(lambda: len(backend.accepted) == 3)
     assert backend.of("orders:A") == [1, 3]
     assert "does not handle refunded" in relay.consumer_dead_letters.list()[0].last_error
 
@@ -276,7 +276,7 @@ def test_a_replay_that_a_backend_defers_holds_up_only_its_channel(how, engine, s
     backend.answer = answer
     add_replays(engine, [("A", 1), ("A", 2), ("B", 3)])
     relay = start_webhook()
-    wait_until(lambda: backend.of("orders:B"))
+    wait_until(lambda: backend.of("orders:B") and relay.retries.list())
     assert backend.of("orders:A") == []
     assert [retry.sequence for retry in relay.retries.list()] == [1]
     backend.answer = lambda events: 200

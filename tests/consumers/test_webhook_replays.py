@@ -75,6 +75,31 @@ def test_live_events_wait_for_a_replay_also_if_the_shard_moves(moves, engine, st
     wait_until(lambda: backend.of(f"orders:{A}") == [SLOW, 2])
 
 
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("on", ["engine", "sqlite_engine"])
+def test_a_slow_replay_holds_up_only_its_own_channel(on, engine, sqlite_engine, start, backend):
+    chosen = engine if on == "engine" else sqlite_engine
+    relay = start(chosen)
+    wait_until(lambda: all(shard.keeps_lease for shard in runner(relay)._shards))
+    add_replays(chosen, [(channel, number) for number in range(SLOW, 6) for channel in (A, B)])
+    add_replays(chosen, [(C, number) for number in range(2, 6)])
+    wait_until(lambda: backend.of(f"orders:{C}") == [2, 3, 4, 5] and sent(backend).count(SLOW) == 2)
+    assert len(sent(backend)) == 6
+    backend.go_on.set()
+    wait_until(lambda: set(column(chosen, "SELECT status FROM zzol_inbox_dead_letter")) == {"DONE"})
+    assert backend.of(f"orders:{A}") == backend.of(f"orders:{B}") == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+def test_replays_without_a_key_take_turns_in_a_shared_lane(engine, start, backend, monkeypatch):
+    monkeypatch.setattr("zzol_relay.consumers.scheduling.lanes._UNORDERED_LANES", 1)
+    add_replays(engine, [(None, number) for number in range(2, 14)])
+    start()
+    wait_until(lambda: set(column(engine, "SELECT status FROM zzol_inbox_dead_letter")) == {"DONE"})
+    assert sorted(sent(backend)) == list(range(2, 14))
+
+
 @pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("processes", [1, 2])
@@ -146,7 +171,8 @@ def test_a_replay_does_not_lock_sqlite_while_it_waits_for_redis(sqlite_engine, s
     in_transaction = []
 
     def confirm(shard):
-        in_transaction.append(runner(relay)._execution._replay_connection._connection.in_transaction())
+        opened = filter(None, (each._connection for each in runner(relay)._execution._replay_connections))
+        in_transaction.extend(each.in_transaction() for each in opened)
         return confirm_lease(shard)
 
     monkeypatch.setattr(ShardReader, "confirm_lease", confirm)

@@ -14,7 +14,6 @@ from __future__ import annotations
 import heapq
 import time
 import uuid
-from collections import deque
 from collections.abc import Awaitable, Callable, Collection
 from typing import NamedTuple
 
@@ -53,14 +52,13 @@ class _Wait(NamedTuple):
 class ReplayQueue:
     """One consumer's replay schedule in this process.
 
-    Use either ``lock_next``, which supports one replay at a time, or ``next_page``. With the latter, call
-    ``request_scan`` whenever a replay ends without being postponed.
+    Call ``end`` for each replay that was tried and won't be tried again. Only channels that pass ``is_ours`` run.
     """
 
-    def __init__(self, dead_letters: DeadLetterQueue, consumer: str) -> None:
+    def __init__(self, dead_letters: DeadLetterQueue) -> None:
+        self.is_ours: Callable[[str], bool] = lambda channel: True
         self._dead_letters = dead_letters
-        self._consumer = consumer
-        self._page: deque[PendingReplay] = deque()
+        self._page: list[PendingReplay] = []
         self._last_id = 0
         self._waits: dict[str, _Wait] = {}
         self._busy_channels: set[str] = set()
@@ -72,8 +70,6 @@ class ReplayQueue:
         self._waiting_rows = 0
         self._found_waits: set[str] = set()
         """The lanes whose postponed replay was confirmed to be still pending during this round."""
-        self._tried: PendingReplay | None = None
-        """The last replay tried in this round, or None if it was postponed again."""
         self._has_changed = False
         self._actions = OperatorActions(dead_letters)
 
@@ -81,39 +77,24 @@ class ReplayQueue:
     def has_waits(self) -> bool:
         return bool(self._waits)
 
-    def lock_next(self, connection: Connection, is_ours: Callable[[str], bool] = lambda channel: True) -> Replay | None:
-        """Return the next replay, locked until the transaction ends, or None at the end of the round."""
-        while self._page or (self._is_scan and self._read_page(connection)):
-            pending = self._page.popleft()
-            if is_ours(pending.channel) and not self._must_wait(pending):
-                if self._tried is not None and self._tried != pending:
-                    self.request_scan()
-                    self._failing.pop(self._tried, None)
-                self._tried = pending
-                if dead := self._dead_letters.lock_oldest(connection, self._consumer, pending):
-                    return dead
-                self.miss(pending, is_held_elsewhere=self.is_held_elsewhere(connection, pending))
-            else:
-                self._skipped_rows += 1
-        return None
-
     async def next_page(
         self, read_after: Callable[[int], Awaitable[list[PendingReplay]]], *, is_idle: bool
     ) -> list[PendingReplay]:
         """Return the round's next replays, if any. ``is_idle`` means that the caller is done with all earlier ones."""
         if not self._is_scan:
-            page = list(self._page)
-            self._page.clear()
+            page = self._page
+            self._page = []
             return page
-        if is_idle:
-            self._start_over_if_finished()
+        if is_idle and not (self._skipped_rows or self._waits or self._busy_channels):
+            # All earlier replays are finished. Start over, in case an operator has since replayed an older dead letter.
+            self._last_id = 0
         if page := await read_after(self._last_id):
             self._last_id = page[-1].id
         return page
 
     def admits(self, pending: PendingReplay) -> bool:
         """Return whether the replay may run in this round. If not, count it as skipped."""
-        if must_wait := self._must_wait(pending):
+        if must_wait := not self.is_ours(pending.channel) or self._must_wait(pending):
             self._skipped_rows += 1
         return not must_wait
 
@@ -128,13 +109,14 @@ class ReplayQueue:
             # Another process is trying this replay. The queue hasn't changed, so don't trigger a scan.
             self._add_wait(_Wait(pending, None, time.monotonic(), ""))
             return
-        self.request_scan()
+        self.end(pending)
         if pending.is_ordered:
             self.skip(pending)
 
-    def repeat(self, dead: Replay) -> None:
-        """Put the replay back at the front of the queue."""
-        self._page.appendleft(dead.pending)
+    def end(self, pending: PendingReplay) -> None:
+        """Report a replay that has ended without being postponed, so the next in its channel may run. Thread-safe."""
+        self._failing.pop(pending, None)
+        self.request_scan()
 
     def skip(self, replay: Replay | PendingReplay) -> None:
         """Skip the replay's channel until the next round, typically because another transaction has locked it."""
@@ -144,6 +126,7 @@ class ReplayQueue:
 
     def delay(self, dead: Replay, seconds: float, reason: str = "") -> None:
         """Postpone a replay, along with all later replays in its channel."""
+        self._skipped_rows += 1
         self._add_wait(_Wait(dead.pending, dead.event_id, time.monotonic() + seconds, reason))
 
     def count_failure(self, dead: Replay, error: str) -> None:
@@ -171,8 +154,6 @@ class ReplayQueue:
         If the next round is a scan, also release the replays whose event IDs ``find_due`` returns.
         """
         now = time.monotonic()
-        if self._tried is not None:
-            self.request_scan()
         if self._is_scan:
             self._waits = {lane: each for lane, each in self._waits.items() if lane in self._found_waits}
             self._waiting_rows = max(self._skipped_rows, len(self._waits))
@@ -184,9 +165,8 @@ class ReplayQueue:
             self._waits = {lane: each for lane, each in self._waits.items() if each.event_id not in due}
             self._has_changed = False
         ended = self._end_expired_waits()
-        self._page = deque(() if needs_scan else ended)
+        self._page = [] if needs_scan else ended
         self._is_scan = needs_scan
-        self._tried = None
         self._skipped_rows = 0
         self._found_waits.clear()
         self._busy_channels.clear()
@@ -216,7 +196,6 @@ class ReplayQueue:
             return
         self._waits[lane] = wait
         self._found_waits.add(lane)
-        self._tried = None
 
     def _is_delayed(self, replay: PendingReplay) -> bool:
         wait = self._waits.get(replay.lane)
@@ -230,16 +209,3 @@ class ReplayQueue:
         # Ignore a delay whose replay wasn't seen in this round: it was discarded, or another process finished it.
         is_behind_wait = wait is not None and wait.replay.id <= pending.id and lane in self._found_waits
         return is_behind_wait or lane in self._busy_channels
-
-    def _start_over_if_finished(self) -> None:
-        if not (self._skipped_rows or self._waits or self._busy_channels):
-            # All earlier replays are finished. Start over, in case an operator has since replayed an older dead letter.
-            self._last_id = 0
-
-    def _read_page(self, connection: Connection) -> bool:
-        self._start_over_if_finished()
-        self._page.extend(self._dead_letters.pending_after(connection, self._consumer, self._last_id))
-        if not self._page:
-            return False
-        self._last_id = self._page[-1].id
-        return True

@@ -14,6 +14,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from zzol_relay.base.background.executors import ResilientExecutor
 from zzol_relay.base.background.tasks import start_task
 from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.untraced import untraced
 
 T = TypeVar("T")
@@ -54,12 +55,6 @@ class ReplayConnection:
         finally:
             pings.cancel()
 
-    def is_resharded(self, connection: Connection, stream: str, shards: int) -> bool:
-        """Return whether the stream has been resharded to a shard count other than ``shards``."""
-        c = self._database.tables.layout.c
-        changed = select(c.name).where(c.name == stream, c.resharded != 0, c.shards != shards)
-        return connection.scalar(changed) is not None
-
     def close(self) -> None:
         if self._connection is not None:
             self._thread.submit(self._close)
@@ -98,3 +93,10 @@ class ReplayConnection:
         if connection is not None:
             with suppress(SQLAlchemyError):
                 connection.close()
+
+
+def is_resharded(connection: Connection, tables: Tables, stream: str, shards: int) -> bool:
+    """Return whether the stream has been resharded to a shard count other than ``shards``."""
+    c = tables.layout.c
+    changed = select(c.name).where(c.name == stream, c.resharded != 0, c.shards != shards)
+    return connection.scalar(changed) is not None

@@ -11,17 +11,17 @@ from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch,
 from zzol_relay.consumers.scheduling.lanes import Lanes
 
 _TURN_TIMEOUT_SECONDS = 1.0
-"""How long a replay waits for a worker to pick up the live events that are ahead of it."""
+"""How long a replay waits for those ahead of it in its lane: live events, or another replay without a key."""
 
 
 class BusyLanes:
     """Tracks which of a webhook's lanes have a request in flight. Not thread-safe.
 
-    ``reserved`` is the lane reserved for a replay, if any. No live request may start in that lane.
+    ``reserved`` holds the lanes that are reserved for replays. No other request may start in them.
     """
 
     def __init__(self, lanes: Lanes) -> None:
-        self.reserved: str | None = None
+        self.reserved: set[str] = set()
         self._lanes = lanes
         self._live: set[str] = set()
         self._held: dict[str, Received] = {}
@@ -29,7 +29,7 @@ class BusyLanes:
         self._changed = asyncio.Event()
 
     def hold(self, batch: LaneBatch) -> LaneResult:
-        """Postpone a live batch from the reserved lane. It will run before that lane's next replay."""
+        """Postpone a live batch from a reserved lane. It will run before that lane's next replay."""
         self._held[batch.lane] = batch.entries[0]
         return LaneResult(batch, FailureKind.HELD, alone=batch.alone, limit=batch.limit)
 
@@ -46,25 +46,27 @@ class BusyLanes:
             self._changed.set()
 
     async def wait_for_turn(self, lane: str) -> bool:
-        """Wait for the lane's postponed batch to start, if there is one. Return False if no worker takes it in time."""
+        """Wait until the lane has no other replay, and any postponed batch has started. Return False on a timeout."""
         # Forget postponed batches whose shard has been taken over by another process.
         self._held = {name: one for name, one in self._held.items() if self._lanes.buffer.holds(one.key, one.id)}
         with suppress(TimeoutError):
             async with asyncio.timeout(_TURN_TIMEOUT_SECONDS):
-                while lane in self._held:
+                while lane in self._held or lane in self.reserved:
                     await self._wait_for_change()
-        return lane not in self._held
+                return True
+        return False
 
     @asynccontextmanager
     async def reserve(self, lane: str) -> AsyncIterator[None]:
         """Reserve the lane for a replay, and wait for any live request in it to finish or time out."""
-        self.reserved = lane
+        self.reserved.add(lane)
         try:
             while lane in self._live:
                 await self._wait_for_change()
             yield
         finally:
-            self.reserved = None
+            self.reserved.remove(lane)
+            self._changed.set()
             if lane in self._held:
                 self._lanes.retry_now({lane})
 

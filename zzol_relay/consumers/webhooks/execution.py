@@ -6,7 +6,7 @@ connection or thread is held while the request is in flight.
 
 A replay never runs concurrently with a live request in the same channel: it is sent by the process that reads the
 channel, where the two take turns. The replay also locks its dead letter so that it can't be discarded, and its lane
-(the channel's queue) in case the shard moves to another process.
+(the channel's queue) in case the shard moves to another process. Each running replay therefore has a connection.
 
 If a request fails, each of its lanes is retried separately with half as many entries, until the bad event is isolated.
 The limit doubles again after every accepted request.
@@ -41,7 +41,9 @@ from zzol_relay.base.retry_policy import is_last_attempt
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.failures.failure_policy import FailurePolicy
 from zzol_relay.consumers.failures.failure_recorder import FailureRecorder
+from zzol_relay.consumers.failures.replay_lanes import ReplayBatch
 from zzol_relay.consumers.failures.replay_queue import ReplayQueue
+from zzol_relay.consumers.failures.replay_scheduler import ReplayScheduler
 from zzol_relay.consumers.failures.replays import OutageError
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.scheduling.batching import BatchSize, TakenBatch
@@ -50,7 +52,7 @@ from zzol_relay.consumers.scheduling.lanes import lane_of
 from zzol_relay.consumers.scheduling.own_channels import OwnChannels
 from zzol_relay.consumers.sql.dead_letter_queue import PendingReplay, Replay
 from zzol_relay.consumers.sql.inbox import LaneHeldError, LaneProgress
-from zzol_relay.consumers.sql.replay_connection import ReplayConnection
+from zzol_relay.consumers.sql.replay_connection import ReplayConnection, is_resharded
 from zzol_relay.consumers.transactions.stores import ConsumerStores
 from zzol_relay.consumers.transactions.transaction import (
     Transaction,
@@ -107,7 +109,7 @@ class WebhookExecution:
         consumer = context.consumer
         assert consumer.webhook is not None
         self.batch_size = BatchSize(context.settings.consumer_batch, shares=True)
-        self.replays = ReplayQueue(stores.dead_letters, consumer.name)
+        self.replays = ReplayQueue(stores.dead_letters)
         self._consumer = consumer
         self._settings = context.settings
         self._lanes = context.lanes
@@ -116,13 +118,21 @@ class WebhookExecution:
         self._policy = FailurePolicy(context, self._recorder, self._in_transaction, is_sqlite=database.is_sqlite)
         self._threads: ResilientExecutor | None = None
         self._database = database
-        # One more connection for replays.
-        self._client = WebhookClient(consumer.name, consumer.webhook, self.concurrency + 1)
+        # Live requests and replays each have their own connections.
+        self._client = WebhookClient(consumer.name, consumer.webhook, 2 * self.concurrency)
         self._sender = WebhookSender(self._client, consumer.webhook.timeout)
         self._refused = RefusedInputs()
         self._own_shards: list[int] = []
         self._busy_lanes = BusyLanes(context.lanes)
-        self._replay_connection = ReplayConnection(database)
+        self._replay_connections = [ReplayConnection(database) for _ in range(self.concurrency)]
+        self._free_connections = self._replay_connections.copy()
+        self._scheduler = ReplayScheduler(
+            consumer.name,
+            self.replays,
+            concurrency=self.concurrency,
+            read_page=self._read_replays,
+            end_round=lambda: self.replays.end_round(self._recorder.due),
+        )
         self._has_write_failed = False
 
     @property
@@ -135,15 +145,16 @@ class WebhookExecution:
     async def stop(self) -> None:
         if self._threads is not None:
             self._threads.shutdown(wait=False, cancel_futures=True)
-        self._replay_connection.stop()
+        for connection in self._replay_connections:
+            connection.stop()
         await self._client.close()
 
     async def run(self, taken: TakenBatch) -> list[LaneResult]:
         # The runner passes a single lane: a webhook's batch size never grows, because requests have their own limits.
         (first,) = taken.lane_batches
         gathered = self._gather(first)
-        batches = [batch for batch in gathered if batch.lane != self._busy_lanes.reserved]
-        results = [self._busy_lanes.hold(batch) for batch in gathered if batch.lane == self._busy_lanes.reserved]
+        batches = [batch for batch in gathered if batch.lane not in self._busy_lanes.reserved]
+        results = [self._busy_lanes.hold(batch) for batch in gathered if batch.lane in self._busy_lanes.reserved]
         if not batches:
             return results
         try:
@@ -157,54 +168,79 @@ class WebhookExecution:
         if own.shards != self._own_shards:
             self._own_shards = own.shards
             self.replays.request_scan()
-        dead = None
-        if own.shards:
-            dead = await self._on_pool(lambda connection: self.replays.lock_next(connection, own.has))
-        if dead is None:
-            self._replay_connection.close()
-            await self.replays.end_round(self._recorder.due)
-            return False
-        lane = lane_of(self._consumer.stream.name, entry_from_dead_letter(dead))
-        if not await self._busy_lanes.wait_for_turn(lane):
-            self.replays.skip(dead)
+        self.replays.is_ours = own.has
+        replay = functools.partial(self._replay, own)
+        if await self._scheduler.replay_next(replay, lambda: own.is_active() and bool(own.shards)):
             return True
-        try:
-            async with self._busy_lanes.reserve(lane):
-                failure = await self._send_replay(dead, own)
-                await self._replay_connection.rollback()
-        except BaseException:
-            self._replay_connection.close()
-            raise
-        if failure is not None:
-            await self._after_failed_replay(dead, failure)
+        for connection in self._replay_connections:
+            connection.close()
+        return False
+
+    async def _read_replays(self, last_id: int) -> list[PendingReplay]:
+        read = self._stores.dead_letters.pending_after
+        return await self._on_pool(lambda connection: read(connection, self._consumer.name, last_id))
+
+    async def _replay(self, own: OwnChannels, batch: ReplayBatch) -> bool:
+        (pending,) = batch.replays
+        lock_oldest = self._stores.dead_letters.lock_oldest
+        dead = await self._on_pool(lambda connection: lock_oldest(connection, self._consumer.name, pending))
+        if dead is None:
+            is_held = await self._on_pool(lambda connection: self.replays.is_held_elsewhere(connection, pending))
+            self._scheduler.lanes.remove(batch, pending)
+            self.replays.miss(pending, is_held_elsewhere=is_held)
+        elif failure := await self._send_in_turn(dead, own):
+            await self._after_failed_replay(batch, dead, failure)
+        else:
+            self._end_replay(batch, dead)
         return True
 
-    async def _send_replay(self, dead: Replay, own: OwnChannels) -> Failure | None:
-        event = await self._replay_connection.run(functools.partial(self._begin_replay, dead, own.shard_count))
+    async def _send_in_turn(self, dead: Replay, own: OwnChannels) -> Failure | None:
+        lane = lane_of(self._consumer.stream.name, entry_from_dead_letter(dead))
+        if not (own.has(dead.channel) and await self._busy_lanes.wait_for_turn(lane)):
+            self.replays.skip(dead)
+            return None
+        connection = self._free_connections.pop()
+        try:
+            async with self._busy_lanes.reserve(lane):
+                failure = await self._send_replay(dead, own, connection)
+                await connection.rollback()
+        except BaseException:
+            connection.close()
+            raise
+        finally:
+            self._free_connections.append(connection)
+        return failure
+
+    async def _send_replay(self, dead: Replay, own: OwnChannels, connection: ReplayConnection) -> Failure | None:
+        event = await connection.run(functools.partial(self._begin_replay, dead, own.shard_count))
         if event is None:
             return None
         # Confirm the lease after locking the lane, so that any process that takes over later finds the lane locked.
         if not await own.confirm(dead.channel):
             self.replays.skip(dead)
             return None
-        failure = await self._replay_connection.hold_during(lambda: self._sender.send([event], Penalty.LAST_ATTEMPT))
+        failure = await connection.hold_during(lambda: self._sender.send([event], Penalty.LAST_ATTEMPT))
         if failure is None:
-            await self._replay_connection.run(functools.partial(self._commit_replay, dead))
+            await connection.run(functools.partial(self._commit_replay, dead))
             self._policy.count_applied_replay()
         return failure
 
-    async def _after_failed_replay(self, dead: Replay, failure: Failure) -> None:
+    def _end_replay(self, batch: ReplayBatch, dead: Replay) -> None:
+        self._scheduler.lanes.remove(batch, dead.pending)
+        self.replays.end(dead.pending)
+
+    async def _after_failed_replay(self, batch: ReplayBatch, dead: Replay, failure: Failure) -> None:
         if failure.cause is Cause.EVENTS:
             await self._policy.fail_replay(dead, failure.error)
+            self._end_replay(batch, dead)
             return
         delay = max(failure.error.retry_after, self._settings.reconnect_delay_max)
         is_outage = failure.cause is not Cause.TRANSIENT
         await self._recorder.record(entry_from_dead_letter(dead), failure.error, delay, is_backend_outage=is_outage)
         self.replays.count_failure(dead, str(failure.error))
         if failure.cause in (Cause.TRANSIENT, Cause.LIMITED) or _may_crash_backend(failure):
+            self._scheduler.lanes.remove(batch, dead.pending)
             self.replays.delay(dead, delay)
-        else:
-            self.replays.repeat(dead)
         if is_outage:
             raise OutageError(str(failure.error))
 
@@ -432,8 +468,7 @@ class WebhookExecution:
         Return None if the replay is skipped, or if it needs no request, in which case it is committed here.
         """
         steps = self._steps(connection)
-        pending = PendingReplay(dead.id, dead.channel)
-        if self._stores.dead_letters.lock_oldest(connection, dead.consumer, pending) != dead:
+        if self._stores.dead_letters.lock_oldest(connection, dead.consumer, dead.pending) != dead:
             self.replays.skip(dead)
             return None
         try:
@@ -450,7 +485,7 @@ class WebhookExecution:
             steps.finish()
             connection.commit()
             return None
-        if self._replay_connection.is_resharded(connection, self._consumer.stream.name, shards):
+        if is_resharded(connection, self._database.tables, self._consumer.stream.name, shards):
             # Another process may read the channel on its new shard already.
             self.replays.skip(dead)
             return None

@@ -1,0 +1,109 @@
+"""Run a handler's or a webhook's replays in several channels at once, each channel in order."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Awaitable, Callable, Collection, Coroutine
+from typing import Any
+
+from zzol_relay.base.background.tasks import end_tasks, start_task
+from zzol_relay.consumers.failures.replay_lanes import ReplayBatch, ReplayLanes
+from zzol_relay.consumers.failures.replay_queue import ReplayQueue
+from zzol_relay.consumers.failures.replays import OutageError
+from zzol_relay.consumers.sql.dead_letter_queue import PendingReplay
+
+_POLL_SECONDS = 1.0
+"""How often to look for new replays while others are still running."""
+
+_Run = Callable[[ReplayBatch], Coroutine[Any, Any, bool]]
+
+
+class ReplayScheduler:
+    """Reads pending replays into ``lanes``, and runs up to ``concurrency`` batches of them at once.
+
+    ``read_page`` returns the pending replays that follow an ID. ``end_round`` is called when none is left to run.
+    """
+
+    def __init__(
+        self,
+        consumer: str,
+        queue: ReplayQueue,
+        *,
+        concurrency: int,
+        read_page: Callable[[int], Awaitable[list[PendingReplay]]],
+        end_round: Callable[[], Awaitable[None]],
+    ) -> None:
+        self.lanes = ReplayLanes(queue)
+        self.batch_size = 1
+        self._task_name = f"zzol-relay-consumer {consumer} replay"
+        self._queue = queue
+        self._concurrency = concurrency
+        self._read_page = read_page
+        self._end_round = end_round
+        self._running: dict[asyncio.Task[bool], ReplayBatch] = {}
+        self._exhausted_at = -math.inf
+
+    async def replay_next(self, run: _Run, is_active: Callable[[], bool]) -> bool:
+        """Start batches, and wait for one to end. Return False if the caller should wait before calling again.
+
+        ``run`` replays a batch, and returns False if no more should start for a while. Other batches keep running only
+        if this method returns True. Raises ``OutageError`` if a dependency is unavailable.
+        """
+        try:
+            try:
+                may_continue = await self._advance(run, is_active)
+            except Exception:
+                await self._wait_for_all()
+                raise
+            if may_continue and is_active():
+                return True
+            await self._wait_for_all()
+            return False
+        except BaseException:
+            await end_tasks(self._running)
+            self._release(self._running)
+            self._queue.request_scan()
+            raise
+
+    async def _advance(self, run: _Run, is_active: Callable[[], bool]) -> bool:
+        while is_active():
+            if not await self._read_ahead():
+                return False
+            while len(self._running) < self._concurrency and (batch := self.lanes.take(self.batch_size)):
+                self._running[start_task(run(batch), name=self._task_name)] = batch
+            if self._running:
+                ended, _ = await asyncio.wait(self._running, timeout=_POLL_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+                if ended:
+                    outcomes = [task.result() for task in ended]
+                    self._release(ended)
+                    return all(outcomes)
+        return False
+
+    async def _wait_for_all(self) -> None:
+        """Let the running replays end. If one meets an outage, it stays pending, so its error can be ignored."""
+        if self._running:
+            await asyncio.wait(self._running)
+            await asyncio.gather(*self._running, return_exceptions=True)
+            self._release(self._running)
+
+    def _release(self, tasks: Collection[asyncio.Task[bool]]) -> None:
+        for task in list(tasks):
+            self.lanes.release(self._running.pop(task))
+
+    async def _read_ahead(self) -> bool:
+        """Read another page if there is room for it. Return False at the end of a round."""
+        is_idle = not self._running and self.lanes.is_empty
+        if not is_idle and (time.monotonic() - self._exhausted_at < _POLL_SECONDS or not self.lanes.has_room):
+            return True
+        try:
+            page = await self._queue.next_page(self._read_page, is_idle=is_idle)
+            if is_idle and not page:
+                await self._end_round()
+                return False
+        except Exception as problem:
+            raise OutageError(repr(problem)) from problem
+        self._exhausted_at = -math.inf if page else time.monotonic()
+        self.lanes.add(page)
+        return True
