@@ -8,9 +8,10 @@ so it needs to know nothing about jobs, and writes no row that another attempt w
 from __future__ import annotations
 
 import enum
+import functools
 from collections.abc import Sequence
 
-from sqlalchemy import ColumnElement, Connection
+from sqlalchemy import ColumnElement, Connection, Table, Update, bindparam
 from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.batches import batched
@@ -72,13 +73,21 @@ def end_waits(
     other_actor: str = "",
 ) -> None:
     """Give the items that wait for these attempts their final outcome, in the caller's transaction."""
-    t = tables.job_item
+    statement = _update_waiting(tables.job_item)
+    if conditions:
+        statement = statement.where(*conditions)
     values = {"outcome": outcome.value, "waits_for": None} | ({"other_actor": other_actor} if other_actor else {})
     try:
         for some in batched(attempts, MAX_KEYS):
-            waiting = update_by_key(t, f"ix_{t.name}_waiting").where(t.c.waits_for.in_(some), *conditions)
-            connection.execute(waiting.values(values))
+            connection.execute(statement, {"attempts": list(some), **values})
     except DBAPIError as error:
         # The grants of release 1.11 don't cover this table. The job's result then names the missing grant.
         if not is_denied(error):
             raise
+
+
+@functools.lru_cache(maxsize=8)
+def _update_waiting(items: Table) -> Update:
+    """Build the statement once, because every replay runs it."""
+    is_waiting = items.c.waits_for.in_(bindparam("attempts", expanding=True))
+    return update_by_key(items, f"ix_{items.name}_waiting").where(is_waiting)

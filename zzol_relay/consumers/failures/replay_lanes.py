@@ -32,7 +32,7 @@ class ReplayBatch:
 class ReplayLanes:
     """Buffers replays by lane. A replay stays buffered until it is removed, or its lane must wait.
 
-    A batch's thread may call ``remove``. The other methods are for the event loop.
+    A batch's thread may call ``remove`` and ``move_on``. The other methods are for the event loop.
     """
 
     def __init__(self, queue: ReplayQueue) -> None:
@@ -81,6 +81,18 @@ class ReplayLanes:
                 shareable = itertools.takewhile(lambda each: self._may_share(each.id), self._occupy())
                 replays += itertools.islice(shareable, size - len(replays))
             return ReplayBatch(replays)
+
+    def move_on(self, batch: ReplayBatch) -> Sequence[PendingReplay]:
+        """Exchange the batch's finished replay for the next one, if any, and return the batch's new replays.
+
+        As with live events, this saves a thread the trip to the event loop, and it never holds more than one lane.
+        """
+        with self._lock:
+            if batch.replays:
+                self._release(batch)
+                if self._free and self._free[0][0] not in self._suspects:
+                    batch.replays = [self._occupy()[0]]
+            return batch.replays
 
     def release(self, batch: ReplayBatch) -> None:
         """Free the batch's lanes, and forget the replays that now have to wait. A later round finds those again."""

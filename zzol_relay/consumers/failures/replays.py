@@ -34,12 +34,12 @@ class SuspectsError(Exception):
 
 
 class UnfinishedReplays:
-    """Keeps one consumer's markers. Only ``begin`` may be called from another thread."""
+    """Keeps one consumer's markers. Only ``begin`` and ``end_later`` may be called from another thread."""
 
     def __init__(self, calls: UnfinishedCalls) -> None:
         self._calls = calls
         self._suspects: deque[str] = deque(maxlen=_MAX_SUSPECTS)
-        self._committed: list[str] = []
+        self._committed: deque[str] = deque()
 
     def begin(
         self, replays: Sequence[Replay], loop: asyncio.AbstractEventLoop, *, is_on_loop: bool, is_alone: bool
@@ -57,7 +57,7 @@ class UnfinishedReplays:
 
     def end_later(self, replays: Sequence[Replay], *, is_alone: bool) -> None:
         """Clear the markers on the next ``begin`` or ``flush``. Committed replays won't run again, so they can wait."""
-        self._committed += _markers(replays, is_alone=is_alone)
+        self._committed.extend(_markers(replays, is_alone=is_alone))
 
     async def flush(self) -> None:
         await self._calls.end(*self._take_committed())
@@ -75,9 +75,7 @@ class UnfinishedReplays:
             raise RelayError(f"begun {crashes} times and never finished: does its handler end the process?")
 
     def _take_committed(self) -> list[str]:
-        committed = self._committed
-        self._committed = []
-        return committed
+        return [self._committed.popleft() for _ in range(len(self._committed))]
 
 
 def _markers(replays: Sequence[Replay], *, is_alone: bool) -> list[str]:

@@ -38,16 +38,18 @@ def lock_if_next(
     event_id: uuid.UUID,
     stamp: datetime,
     condition: Sql,
+    is_dead: bool = False,
 ) -> bool:
     """Lock and stamp the lane's checkpoint if the event is new and next in sequence. Return whether that succeeded.
 
     ``stamp`` is our estimate of the database time. The result is also False if the estimate is inaccurate, or if
-    ``condition`` doesn't hold.
+    ``condition`` doesn't hold. With ``is_dead``, the event must be in the inbox as a dead letter instead of being new.
     """
     checkpoint = qualified_name(connection, tables.checkpoint)
     inbox = qualified_name(connection, tables.inbox)
     at = stamp.isoformat(" ")
-    if sequence == 1:
+    is_new_lane = sequence == 1 and not is_dead
+    if is_new_lane:
         # There is no checkpoint to join yet. If another process creates one concurrently, the row count reveals it.
         is_next = Sql(
             "WHERE held.consumer = %s AND held.channel = %s HAVING COUNT(*) = 0"  # noqa: S608
@@ -55,9 +57,10 @@ def lock_if_next(
             (consumer, lane, consumer, event_id.bytes),
         )
     else:
+        in_inbox = "done.outcome = 'dead'" if is_dead else "done.event_id IS NULL"
         is_next = Sql(
             f"LEFT JOIN {inbox} AS done ON done.consumer = held.consumer AND done.event_id = %s"
-            " WHERE held.consumer = %s AND held.channel = %s AND held.last_sequence = %s AND done.event_id IS NULL"
+            f" WHERE held.consumer = %s AND held.channel = %s AND held.last_sequence = %s AND {in_inbox}"
             " AND COALESCE(held.last_applied, 0) < %s",
             (event_id.bytes, consumer, lane, sequence - 1, sequence),
         )
@@ -69,7 +72,7 @@ def lock_if_next(
     )
     values = (consumer, lane, at, *is_next.values, at, round(_MAX_CLOCK_ERROR_SECONDS * 1e6), *condition.values, at)
     reply = bytes_safe(connection).exec_driver_sql(statement, values)
-    return reply.rowcount == (_INSERTED if sequence == 1 else _UPDATED)
+    return reply.rowcount == (_INSERTED if is_new_lane else _UPDATED)
 
 
 def qualified_name(connection: Connection, table: Table) -> str:
