@@ -1,16 +1,24 @@
-"""One Redis outage is one warning when it begins, one line when it ends, and one incident in the history."""
+"""An outage of Redis or the database is one warning when it begins, one line when it ends, and one incident."""
 
 import asyncio
 import logging
+import time
+from contextlib import closing
 
 import pytest
+from sqlalchemy.exc import OperationalError
+from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
 from tests.support import outbox
+from tests.support.backend import SECRET, Backend
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.telemetry_recorder import circuit_closed
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_until
 from zzol_relay import BrokerError, Stream
-from zzol_relay.base.reporting.outages import Incident, merge_incidents
+from zzol_relay.base.background.loops import LoopHealth
+from zzol_relay.base.log import get_logger
+from zzol_relay.base.reporting import outages
+from zzol_relay.base.reporting.outages import DatabaseIncident, Incident, Outages, merge_incidents
 from zzol_relay.operations.statistics.history import Period, read_history
 from zzol_relay.telemetry import DataLossDetected, GroupRestored, LoopFailed
 
@@ -59,6 +67,64 @@ async def test_an_outage_that_only_a_subscription_notices_also_ends(sqlite_engin
         await asyncio.to_thread(own_redis.start)
         await until(lambda: "Redis is available again" in warnings(caplog))
     assert warnings(caplog).count("Redis is unavailable") == 1
+
+
+@ON_ONE_DATABASE
+@pytest.mark.extended
+@pytest.mark.usefixtures("relay_tables")
+async def test_a_restart_of_the_database_is_reported_once(engine, database, make_relay, database_server, caplog):
+    handled = []
+    relay = make_relay(engine, [ROOM], start=False, webhook_secret=SECRET)
+    for name in ("billing", "mail"):
+        relay.consumer(name, stream="room")(lambda session, event: handled.append(event))
+    with closing(Backend()) as backend:
+        relay.webhook("hook", stream="room", url=backend.start().url)
+        async with relay:
+            await asyncio.to_thread(outbox.record, relay, engine, "A")
+            await until(lambda: len(handled) == 2 and backend.accepted)
+            caplog.clear()
+            database_server.kill()
+            try:
+                await relay.publish("room:B", "tap")
+                failing = {"poller-lease", "consumer billing", "consumer mail replays", "consumer hook"}
+                await until(lambda: failing <= {each.loop for each in relay.facts.of(LoopFailed)})
+            finally:
+                await asyncio.to_thread(database_server.start)
+            await until(lambda: len(handled) == 4 and "the database is available again" in warnings(caplog))
+    assert warnings(caplog) == ["the database is unavailable", "the database is available again"]
+    assert "[SQL" not in caplog.text
+    (incident,) = read_history(database, Period(24, 1)).incidents
+    assert (incident.server, incident.ended > incident.began) == ("Database", True)
+
+
+@pytest.fixture
+def loop_and_pings(monkeypatch):
+    """A loop of a relay whose database answers every ping, and the times of those pings."""
+    monkeypatch.setattr(outages, "_PING_SECONDS", 0.001)
+    monkeypatch.setattr(outages, "_RETRY_SECONDS", 0)
+    pings = []
+    observer = Outages(ping_redis=list, test_write=list, ping_database=lambda: pings.append(time.monotonic()))
+    yield LoopHealth("poller", get_logger("zzol_relay.jobs"), observer, retry_delays=(1, 1), explain=repr), pings
+    observer.stop()
+
+
+def test_a_database_that_answers_but_refuses_writes_stays_unavailable(loop_and_pings, caplog):
+    health, pings = loop_and_pings
+    health.failed(OperationalError("UPDATE", None, Exception(1290, "read-only")), retry_in=600)
+    wait_until(lambda: len(pings) >= 3)
+    assert warnings(caplog) == ["the database is unavailable"]
+    assert "read-only" in caplog.text
+
+
+def test_a_full_pool_is_no_outage_of_the_database(loop_and_pings, caplog):
+    health, _ = loop_and_pings
+    health.failed(PoolTimeoutError("all in use"))
+    assert warnings(caplog) == ["a background loop failed"]
+
+
+def test_the_incidents_of_redis_and_the_database_stay_apart():
+    reports = [DatabaseIncident(100, 103), Incident(101, 102), DatabaseIncident(104, 110), Incident(111, 111, True)]
+    assert merge_incidents(reports) == [DatabaseIncident(100, 110), Incident(101, 102, True)]
 
 
 def test_the_reports_of_several_processes_make_one_incident():

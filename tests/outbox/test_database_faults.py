@@ -20,8 +20,8 @@ from zzol_relay.telemetry import LoopFailed, Published, Settled
 
 @pytest.mark.usefixtures("relay_tables")
 def test_loops_survive_an_outage_of_the_database(engine, make_relay, database_server, redis_client, facts, caplog):
-    """Each failure is one line in the log, without a traceback, so that other messages stay visible."""
-    caplog.set_level(logging.INFO, logger="zzol_relay")
+    """Each failure is one line in the debug log, without a traceback, so that other messages stay visible."""
+    caplog.set_level(logging.DEBUG, logger="zzol_relay")
     relay: Relay = make_relay(engine, STREAMS, poller_delay=0.5)
     record(relay, engine, "A")
     facts.wait_for(Settled)
@@ -40,7 +40,7 @@ def test_loops_survive_an_outage_of_the_database(engine, make_relay, database_se
     failures = [record for record in caplog.records if "background loop failed" in record.getMessage()]
     assert failures
     for failure in failures:
-        assert failure.levelno == logging.WARNING
+        assert failure.levelno == logging.DEBUG
         assert not failure.exc_info
         assert "MySQL" in failure.getMessage(), "the cause"
         assert f"loop={vars(failure)['loop']}" in failure.getMessage()

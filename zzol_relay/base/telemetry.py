@@ -469,10 +469,11 @@ class LoopSucceeded(TelemetryEvent):
 class LoopFailed(TelemetryEvent):
     """A background loop raised an exception. It will resume after ``retry_in`` seconds.
 
-    ``is_redis_down`` is true if the loop failed because Redis was unreachable.
+    ``is_redis_down`` or ``is_database_down`` is true if the loop failed because that server was unavailable.
     """
 
     loop: str
     error: str
     retry_in: float
     is_redis_down: bool = False
+    is_database_down: bool = False

@@ -17,7 +17,7 @@ from zzol_relay.base.config.parsing.times import Duration
 from zzol_relay.base.config.parsing.values import read
 from zzol_relay.base.config.settings import Settings, TableRetention
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.connections.errors import format_error
+from zzol_relay.base.database.connections.errors import database_down_text, format_error
 from zzol_relay.base.database.leases import LeaseStore
 from zzol_relay.base.effective_settings.rules import RETENTIONS, EffectiveSettings, is_unset
 from zzol_relay.base.errors import ConfigurationError
@@ -162,8 +162,11 @@ class Cleanup(Part):
                 deleted, complete = self._delete_all(table, batches)
             except Exception as error:
                 errors.append(error)
-                _log.warning("the cleanup of a table failed", extra={"table": table, "error": format_error(error)})
-                if self._can_continue_after(table):
+                can_continue = self._can_continue_after(table)
+                # An outage is reported once for all loops.
+                if can_continue or not database_down_text(error):
+                    _log.warning("the cleanup of a table failed", extra={"table": table, "error": format_error(error)})
+                if can_continue:
                     continue
                 break
             total += deleted

@@ -316,7 +316,7 @@ class ConsumerRunner:
             raise_if_cancelled()
             stopped = next((result for result in results if result.failure_kind is FailureKind.OUTAGE_FOR_ALL), None)
             if stopped is not None:
-                await asyncio.sleep(self._outages.failed(stopped.reason))
+                await asyncio.sleep(self._outages.failed(stopped.outage or stopped.reason))
             else:
                 self._outages.recovered()
                 if self._lanes.ready_count:

@@ -224,7 +224,12 @@ class HubApplication:
         hub = await self._make_hub(relay).start()
         users = self._make_users()
         health = LoopHealth(
-            "hub logins", _log, lambda event: None, retry_delays=(1.0, self._recheck), explain=outage_text
+            "hub logins",
+            _log,
+            lambda event: None,
+            retry_delays=(1.0, self._recheck),
+            explain=outage_text,
+            uses_relay_database=False,
         )
         checking = repeat(lambda: users.revalidate_sessions(hub.clients), self._recheck, health)
         task = process_of(relay).supervisor.start_task(

@@ -1,15 +1,18 @@
-"""Report each Redis outage once, however many of a relay's loops, shards and circuit breakers notice it.
+"""Report each outage of Redis or the database once, however many loops, shards and circuit breakers notice it.
 
-Those parts log their own failures at the debug level, and send telemetry events. ``RedisOutages`` observes these, logs
-when the outage begins and ends, and keeps it for the dashboard's History page.
+Those parts log their own failures at the debug level, and send telemetry events. ``Outages`` observes these, logs when
+the outage begins and ends, and keeps it for the dashboard's History page.
 """
 
 from __future__ import annotations
 
+import dataclasses
+import math
 import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from typing import ClassVar
 
 import msgspec
 
@@ -28,60 +31,107 @@ _log = get_logger("zzol_relay.circuit")
 _PING_SECONDS = 1.0
 _SETTLE_SECONDS = 5.0
 """Failures this soon after an outage belong to it, because each old connection fails once more when it's next used."""
+_RETRY_SECONDS = 2.0
+"""How long a loop may take to fail again once its backoff has ended."""
 _SAME_LOSS_SECONDS = 60.0
 """Each shard's loss is noticed separately, by several parts of every process. Reports within this time count as one."""
 _JOIN_SECONDS = 0.25
-"""Long enough for an idle thread to end. Shutdown doesn't wait for a ping to a stalled Redis."""
+"""Long enough for an idle thread to end. Shutdown doesn't wait for a ping to a stalled server."""
 _MAX_INCIDENTS = 100
 _OBSERVED = frozenset({CircuitChanged, DirectCircuitChanged, LoopFailed, DataLossDetected, GroupRestored})
 
 
-class Incident(msgspec.Struct, frozen=True, order=True, array_like=True):
+class Incident(msgspec.Struct, frozen=True, array_like=True):
     """A period without Redis, in seconds. If Redis lost data but was never seen to be down, its length is zero."""
+
+    server: ClassVar[str] = "Redis"
 
     began: float
     ended: float
     lost_data: bool = False
 
     def shifted(self, seconds: float) -> Incident:
-        return Incident(self.began + seconds, self.ended + seconds, self.lost_data)
+        return type(self)(self.began + seconds, self.ended + seconds, self.lost_data)
+
+
+class DatabaseIncident(Incident, frozen=True):
+    """A period without the database."""
+
+    server: ClassVar[str] = "Database"
 
 
 def merge_incidents(incidents: Iterable[Incident]) -> list[Incident]:
     """Combine the reports that describe the same incident, and return the incidents in order."""
-    merged: list[Incident] = []
-    for each in sorted(incidents):
+    by_kind: dict[type[Incident], list[Incident]] = {}
+    for each in sorted(incidents, key=msgspec.structs.astuple):
+        merged = by_kind.setdefault(type(each), [])
         is_only_a_loss = each.lost_data and each.began == each.ended
         if merged and each.began - merged[-1].ended <= (_SAME_LOSS_SECONDS if is_only_a_loss else _SETTLE_SECONDS):
             last = merged.pop()
             ended = last.ended if is_only_a_loss else max(last.ended, each.ended)
-            merged.append(Incident(last.began, ended, last.lost_data or each.lost_data))
+            merged.append(type(each)(last.began, ended, last.lost_data or each.lost_data))
         else:
             merged.append(each)
-    return merged
+    return sorted((each for merged in by_kind.values() for each in merged), key=msgspec.structs.astuple)
 
 
-class RedisOutages:
+@dataclasses.dataclass(slots=True)
+class _Server:
+    """Redis or the database, and its current outage, if ``began`` is set."""
+
+    kind: type[Incident]
+    ping: Callable[[], object]
+    warning: str
+    recovery: str
+    began: float | None = None
+    ended: float = -math.inf
+    answers_since: float | None = None
+    """When the server began to answer pings again, unless something has failed since."""
+    ends_after: float = 0.0
+    """No ping ends the outage before this time."""
+    stop_pinging: threading.Event = dataclasses.field(default_factory=threading.Event)
+    pings: threading.Thread | None = None
+
+    def incident(self, now: float) -> Incident:
+        assert self.began is not None
+        return self.kind(self.began, self.answers_since or now)
+
+
+class Outages:
     """An observer that tracks one relay's outages.
 
-    An outage ends when its last circuit breaker closes, or when ``ping`` no longer raises an exception. If a breaker
-    is open, Redis may be refusing only writes, so ``test_write`` takes the place of ``ping``.
+    A Redis outage ends when its last circuit breaker closes, or when ``ping_redis`` no longer raises an exception. If a
+    breaker is open, Redis may be refusing only writes, so ``test_write`` takes the place of ``ping_redis``.
+
+    A database that answers ``ping_database`` may still refuse writes, new connections or the application's login. Its
+    outage therefore ends only once the loops that failed have had their next try.
     """
 
-    def __init__(self, ping: Callable[[], object], test_write: Callable[[], object]) -> None:
-        self._ping = ping
+    def __init__(
+        self, *, ping_redis: Callable[[], object], test_write: Callable[[], object], ping_database: Callable[[], object]
+    ) -> None:
+        self._ping_redis = ping_redis
         self._test_write = test_write
+        self._ping_database = ping_database
         self.reset()
 
     def reset(self) -> None:
         """Forget everything, and replace the lock, which a forked child may have inherited in the locked state."""
         self._lock = threading.RLock()
-        self._began: float | None = None
-        self._ended = float("-inf")
+        self._redis = _Server(
+            Incident,
+            ping=lambda: self._test_write() if self._open_circuits else self._ping_redis(),
+            warning="Redis is unavailable; recorded events wait in the outbox, and direct events are refused",
+            recovery="Redis is available again",
+        )
+        self._database = _Server(
+            DatabaseIncident,
+            ping=self._ping_database,
+            warning="the database is unavailable; the poller, consumers and other background work wait for it",
+            recovery="the database is available again",
+        )
         self._open_circuits = 0
-        self._stop_pinging = threading.Event()
-        self._pings: threading.Thread | None = None
-        self._warned_of_loss_at = float("-inf")
+        self._warned_of_loss_at = -math.inf
         self._incidents: list[Incident] = []
 
     def __call__(self, event: TelemetryEvent) -> None:
@@ -92,13 +142,17 @@ class RedisOutages:
             match event:
                 case CircuitChanged(open=True) | DirectCircuitChanged(open=True):
                     self._open_circuits += 1
-                    self._begin(now, event.reason)
+                    self._begin(self._redis, now, reason=event.reason)
                 case CircuitChanged() | DirectCircuitChanged() if self._open_circuits:
                     self._open_circuits -= 1
                     if not self._open_circuits:
-                        self._end(now)
-                case LoopFailed(is_redis_down=True) if now - self._ended > _SETTLE_SECONDS:
-                    self._begin(now, event.error)
+                        self._end(self._redis, now)
+                case LoopFailed(is_redis_down=True) if now - self._redis.ended > _SETTLE_SECONDS:
+                    self._begin(self._redis, now, reason=event.error)
+                case LoopFailed(is_database_down=True) if now - self._database.ended > _SETTLE_SECONDS:
+                    self._begin(self._database, now, reason=event.error, loop=event.loop)
+                    self._database.answers_since = None
+                    self._database.ends_after = max(self._database.ends_after, now + event.retry_in + _RETRY_SECONDS)
                 case DataLossDetected():
                     self._keep(Incident(now, now, lost_data=True))
                     if self._is_news(now):
@@ -107,49 +161,51 @@ class RedisOutages:
                     _log.warning("Redis lost data", extra={"reason": "a consumer group is missing, so it starts over"})
 
     def take(self) -> list[Incident]:
-        """Return the incidents since the previous call, and the current one so far. Their times are monotonic."""
+        """Return the incidents since the previous call, and the current ones so far. Their times are monotonic."""
         with self._lock:
-            if self._began is not None:
-                self._keep(Incident(self._began, time.monotonic()))
+            for server in (self._redis, self._database):
+                if server.began is not None:
+                    self._keep(server.incident(time.monotonic()))
             taken, self._incidents = self._incidents, []
         return taken
 
     def stop(self) -> None:
-        """Stop tracking the current outage, if any. A restarted relay reports it again."""
-        with self._lock:
-            self._close(time.monotonic())
-            pings, self._pings = self._pings, None
-        if pings is not None:
-            pings.join(_JOIN_SECONDS)
+        """Stop tracking the current outages, if any. A restarted relay reports them again."""
+        for server in (self._redis, self._database):
+            with self._lock:
+                self._close(server, time.monotonic())
+                pings, server.pings = server.pings, None
+            if pings is not None:
+                pings.join(_JOIN_SECONDS)
 
-    def _begin(self, now: float, reason: str) -> None:
-        if self._began is None:
-            self._began = now
-            _log.warning(
-                "Redis is unavailable; recorded events wait in the outbox, and direct events are refused",
-                extra={"reason": reason},
-            )
-            self._stop_pinging = threading.Event()
+    def _begin(self, server: _Server, now: float, **about: str) -> None:
+        if server.began is None:
+            server.began = now
+            _log.warning(server.warning, extra=about)
+            server.stop_pinging = threading.Event()
             pings = threading.Thread(
-                target=self._ping_until_up, args=(self._stop_pinging,), name="zzol-relay-outage", daemon=True
+                target=self._ping_until_up, args=(server, server.stop_pinging), name="zzol-relay-outage", daemon=True
             )
             # No thread can be started at interpreter shutdown.
             with suppress(RuntimeError):
                 pings.start()
-                self._pings = pings
+                server.pings = pings
 
-    def _end(self, now: float) -> None:
-        if self._began is not None:
-            _log.warning("Redis is available again", extra={"seconds": round(now - self._began, 1)})
-            self._ended = now
-        self._close(now)
+    def _end(self, server: _Server, now: float) -> None:
+        if server.began is not None:
+            incident = server.incident(now)
+            _log.warning(server.recovery, extra={"seconds": round(incident.ended - incident.began, 1)})
+            server.ended = now
+        self._close(server, now)
 
-    def _close(self, now: float) -> None:
-        if self._began is not None:
-            self._keep(Incident(self._began, now))
-        self._began = None
-        self._open_circuits = 0
-        self._stop_pinging.set()
+    def _close(self, server: _Server, now: float) -> None:
+        if server.began is not None:
+            self._keep(server.incident(now))
+        server.began = None
+        server.answers_since = None
+        server.stop_pinging.set()
+        if server is self._redis:
+            self._open_circuits = 0
 
     def _is_news(self, now: float) -> bool:
         is_news = now - self._warned_of_loss_at > _SAME_LOSS_SECONDS
@@ -160,10 +216,17 @@ class RedisOutages:
     def _keep(self, incident: Incident) -> None:
         self._incidents = merge_incidents([*self._incidents, incident])[-_MAX_INCIDENTS:]
 
-    def _ping_until_up(self, stopping: threading.Event) -> None:
+    def _ping_until_up(self, server: _Server, stopping: threading.Event) -> None:
         while not stopping.wait(_PING_SECONDS):
-            with suppress(Exception):
-                (self._test_write if self._open_circuits else self._ping)()
-                with self._lock:
-                    if not stopping.is_set():
-                        self._end(time.monotonic())
+            try:
+                server.ping()
+            except Exception:
+                server.answers_since = None
+                continue
+            with self._lock:
+                if stopping.is_set():
+                    return
+                now = time.monotonic()
+                server.answers_since = server.answers_since or now
+                if now >= server.ends_after:
+                    self._end(server, now)

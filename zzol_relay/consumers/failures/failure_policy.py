@@ -177,7 +177,7 @@ class FailurePolicy:
                 # Record the error: unlike an outage, a missing table or privilege needs an operator to fix it.
                 await self._recorder.record(received, error, max_delay)
             failure_kind = FailureKind.OUTAGE_FOR_ALL if is_rolled_back else FailureKind.OUTAGE
-            return LaneResult(batch, failure_kind, repr(error), alone=batch.alone)
+            return LaneResult(batch, failure_kind, repr(error), outage=error, alone=batch.alone)
         if is_retryable(error) and self.allow_conflict_retry(batch.lane):
             delay = self._random.uniform(0.002, 0.02) * min(self._conflict_counts[batch.lane], _MAX_CONFLICT_RETRIES)
             return LaneResult(batch, alone=True, retry_in=delay)
@@ -193,7 +193,7 @@ class FailurePolicy:
         try:
             stored = await self._recorder.last_error(received, self._settings.max_attempts)
         except Exception as outage:
-            return LaneResult(batch, FailureKind.OUTAGE_FOR_ALL, repr(outage), alone=True)
+            return LaneResult(batch, FailureKind.OUTAGE_FOR_ALL, repr(outage), outage=outage, alone=True)
         crashed = f"delivered {received.deliveries - 1} times and never finished: does its handler end the process?"
         # The stored count includes attempts that were merely postponed, so a stored error doesn't rule out a crash.
         error = f"{stored} (then max_attempts was lowered, or a later attempt crashed)" if stored else crashed
@@ -315,7 +315,7 @@ class FailurePolicy:
             # The entry itself may be the cause, for example if its dead letter exceeds max_allowed_packet.
             answers = await self._recorder.record_outage(received, error, self._settings.reconnect_delay_max)
             failure_kind = FailureKind.OUTAGE if answers else FailureKind.OUTAGE_FOR_ALL
-            return LaneResult(batch, failure_kind, repr(error), alone=True)
+            return LaneResult(batch, failure_kind, repr(error), outage=error, alone=True)
         if not is_retryable(error):
             log_fields = {"consumer": self._consumer.name, "entry_id": received.id}
             _log.error("could not record the outcome of an entry; it is tried again", extra=log_fields, exc_info=error)

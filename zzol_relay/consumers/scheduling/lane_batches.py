@@ -55,6 +55,8 @@ class LaneResult:
     failure_kind: FailureKind | None = None
     reason: str = ""
     """The error, or the reason that the handler gave."""
+    outage: Exception | None = None
+    """The error behind ``OUTAGE_FOR_ALL``, if it may show that the database or Redis is down."""
 
     # The entries
     handled: list[Received] = dataclasses.field(default_factory=list)

@@ -33,7 +33,7 @@ from sqlalchemy import Connection
 
 from zzol_relay.base.background.executors import ResilientExecutor
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.connections.errors import outage_text
+from zzol_relay.base.database.connections.errors import database_down_text, outage_text
 from zzol_relay.base.errors import InvalidEventError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.log import get_logger
@@ -162,7 +162,8 @@ class WebhookExecution:
                 return results + await self._deliver(batches)
         except Exception as error:
             # Return results instead of raising: the runner knows only the first lane, and couldn't release the others.
-            return results + [_unsent(batch, outage_text(error) or repr(error)) for batch in batches]
+            outage = error if database_down_text(error) else None
+            return results + [_unsent(batch, outage_text(error) or repr(error), outage) for batch in batches]
 
     async def replay_next(self, own: OwnChannels) -> bool:
         if own.shards != self._own_shards:
@@ -524,8 +525,8 @@ def _half(batch: LaneBatch) -> int:
     return (len(batch.entries) + 1) // 2
 
 
-def _unsent(batch: LaneBatch, outage: str) -> LaneResult:
-    return LaneResult(batch, FailureKind.OUTAGE_FOR_ALL, outage, alone=batch.alone, limit=batch.limit)
+def _unsent(batch: LaneBatch, reason: str, outage: Exception | None = None) -> LaneResult:
+    return LaneResult(batch, FailureKind.OUTAGE_FOR_ALL, reason, outage=outage, alone=batch.alone, limit=batch.limit)
 
 
 def _size(received: Received) -> int:

@@ -14,7 +14,7 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.one_trip import change_in_one_trip
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.reporting.history_counts import Sources
-from zzol_relay.base.reporting.outages import Incident
+from zzol_relay.base.reporting.outages import DatabaseIncident, Incident
 
 KEPT_HOURS = 90 * 24
 _ROWS_PER_READ = 120
@@ -27,7 +27,8 @@ class Hour(msgspec.Struct, omit_defaults=True):
     hour: int
     sources: Sources
     incidents: list[Incident] = []
-    """Redis incidents, with Unix timestamps. Release 1.11 drops them if it writes to the same hour."""
+    """Redis incidents, with Unix timestamps. Release 1.11 drops both lists if it writes to the same hour."""
+    database_incidents: list[DatabaseIncident] = []
 
 
 class StoredHour(NamedTuple):
@@ -59,13 +60,15 @@ class HistoryStore:
         stored = _decode(rows[0].progress)
         if stored is None or stored.hour != hour:
             return StoredHour(bytes(rows[0].holder), {})
-        return StoredHour(bytes(rows[0].holder), stored.sources, stored.incidents)
+        return StoredHour(bytes(rows[0].holder), stored.sources, [*stored.incidents, *stored.database_incidents])
 
     def replace(self, hour: int, version: bytes | None, sources: Sources, incidents: Sequence[Incident] = ()) -> bool:
         """Store an hour's counts. Return False if another process has changed the row since ``version`` was read."""
         t = self._t
         name = _row_name(hour)
-        progress = msgspec.json.encode(Hour(hour, sources, list(incidents[:_MAX_INCIDENTS_PER_HOUR])))
+        of_redis = [each for each in incidents if not isinstance(each, DatabaseIncident)][:_MAX_INCIDENTS_PER_HOUR]
+        of_database = [each for each in incidents if isinstance(each, DatabaseIncident)][:_MAX_INCIDENTS_PER_HOUR]
+        progress = msgspec.json.encode(Hour(hour, sources, of_redis, of_database))
         values = {"holder": secrets.token_bytes(16), "progress": progress}
         change: Any
         if version is None:

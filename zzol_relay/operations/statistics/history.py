@@ -75,7 +75,7 @@ def read_history(database: Database, period: Period) -> History:
     for stored in store.read_all(hours):
         step = (stored.hour - hours.start) // period.hours_per_step
         history.recorded[step] += 1
-        history.incidents.extend(stored.incidents)
+        history.incidents.extend([*stored.incidents, *stored.database_incidents])
         for source, counts in stored.sources.items():
             if source not in history.series:
                 history.series[source] = history.empty_series()

@@ -120,6 +120,12 @@ def is_outage(error: BaseException) -> bool:
     return error_code(error) in _UNAVAILABLE | _READ_ONLY
 
 
+def database_down_text(error: BaseException) -> str | None:
+    """Return ``outage_text`` if the server is unavailable. A full pool or a lock that stays held doesn't count."""
+    is_down = is_outage(error) and not isinstance(error, PoolTimeoutError | StaysLockedError)
+    return outage_text(error) if is_down else None
+
+
 def outage_text(error: BaseException) -> str | None:
     """Return a one-line log message if the database is unavailable or not migrated, or None for any other error.
 
