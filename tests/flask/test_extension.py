@@ -124,6 +124,22 @@ def test_a_handler_gets_its_declared_model(db, relay, create_app):
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize(("options", "expected"), [({}, [[1], [2], [3]]), ({"batch": True}, [[1, 2, 3]])])
+def test_a_listener_gets_one_entry_at_a_time_unless_it_asks_for_batches(
+    relay, create_app, redis_client, options, expected
+):
+    calls = []
+    create_app()
+    relay.listener("room", **options)(lambda stream, entries: calls.append([each.json() for each in entries]))
+    relay.start()
+    with redis_client.pipeline() as transaction:
+        for number in (1, 2, 3):
+            transaction.xadd("zzol:{room:0}", {"type": "t", "subject": "room:A", "data": number})
+        transaction.execute()
+    wait_until(lambda: sum(map(len, calls)) == 3)
+    assert calls == expected
+
+
 def test_concurrent_first_requests_start_one_listener(relay, create_app):
     seen = []
     relay.listener("room")(lambda stream, entries: seen.extend((current_app.name, each.type) for each in entries))

@@ -37,7 +37,7 @@ async def test_a_subscription_begins_at_the_end_and_reads_every_shard_in_order(r
 
 async def test_a_backlog_comes_in_batches(redis_client, subscription, heard):
     """At most one read of 500 entries is in memory."""
-    async with subscription():
+    async with subscription(batch=True):
         pipeline = redis_client.pipeline()
         for number in range(1300):
             pipeline.xadd(KEY, {"data": str(number)})
@@ -63,6 +63,47 @@ async def test_entries_are_parsed_only_when_needed(redis_client, subscription, h
     assert (entry.event_id, entry.type, entry.channel, entry.key) == ("e", "room.created", "room:A/1", "A/1")
     assert (entry.sequence, entry.schema_version, entry.causation_id, entry.correlation_id) == (12, 3, "before", None)
     assert (entry.data, entry.json(), entry.time) == (b"5", 5, "2026-01-01T00:00:00.000000Z")
+
+
+async def test_a_listener_that_raises_misses_no_other_entry(redis_client, sqlite_engine, make_relay, heard, caplog):
+    def listener(stream: str, entries: Sequence[Entry]) -> None:
+        for entry in entries:
+            shares.append(12 // entry.json())
+
+    shares: list[int] = []
+    relay = make_relay(sqlite_engine, [Stream(name="room")], start=False)
+    async with relay, relay.subscribe("room", listener, heard) as reader:
+        with redis_client.pipeline() as transaction:
+            add(transaction, 1, 0, 2, 0, 3)
+            transaction.execute()
+        await heard.wait(5)
+    assert (shares, reader.listener_errors) == ([12, 6, 4], 2)
+    assert caplog.text.count("a listener raised") == 1
+
+
+async def test_a_listener_can_ask_for_batches(redis_client, sqlite_engine, make_relay, heard):
+    relay = make_relay(sqlite_engine, [Stream(name="room")], start=False)
+    async with relay, relay.subscribe("room", heard, batch=True):
+        with redis_client.pipeline() as transaction:
+            add(transaction, 1, 2, 3)
+            transaction.execute()
+        assert (await heard.wait(3), heard.batches) == ([1, 2, 3], 1)
+
+
+async def test_a_listener_that_removes_itself_is_not_called_again(redis_client, subscription, heard):
+    def once(stream: str, entries: Sequence[Entry]) -> None:
+        calls.append(entries)
+        reader.remove(once)
+
+    calls: list[Sequence[Entry]] = []
+    reader = subscription(listener=once)
+    reader.add(heard)
+    async with reader:
+        with redis_client.pipeline() as transaction:
+            add(transaction, 1, 2, 3)
+            transaction.execute()
+        await heard.wait(3)
+    assert len(calls) == 1
 
 
 async def test_a_listener_that_raises_does_not_affect_others(redis_client, caplog, subscription, heard, facts):

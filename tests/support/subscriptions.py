@@ -42,8 +42,8 @@ def add(client: Any, *numbers: int, key: str = KEY, id: str = "*") -> None:
 class Reading(Subscription):
     """``feed`` has the readers."""
 
-    def __init__(self, feed: Feed, listener: Any, on_loss: Callable[[Loss], None]) -> None:
-        super().__init__(feed, [listener], on_loss)
+    def __init__(self, feed: Feed, listener: Any, on_loss: Callable[[Loss], None], batch: bool = False) -> None:
+        super().__init__(feed, [listener], on_loss, batch=batch)
         self.feed = feed
 
 
@@ -65,10 +65,11 @@ def subscription(redis_server: RedisServer, heard: Heard, facts: TelemetryRecord
         shards: int = 1,
         listener: Any = heard,
         on_loss: Callable[[Loss], None] = lambda loss: None,
+        batch: bool = False,
         **options: Any,
     ) -> Reading:
         given = {"reconnect_delay": 0.02, "reconnect_delay_max": 0.1, **options}
         settings = relaxed_settings(redis_url=url, **given)
-        return Reading(Feed(settings, Stream(name="room", shards=shards), facts), listener, on_loss)
+        return Reading(Feed(settings, Stream(name="room", shards=shards), facts), listener, on_loss, batch)
 
     return make

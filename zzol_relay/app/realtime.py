@@ -202,10 +202,10 @@ class RealTime(Part):
         return [projection for ref in self._projection_refs if (projection := ref()) is not None]
 
     def subscribe(
-        self, stream: str, listeners: Sequence[Listener], on_loss: Callable[[Loss], None] = lambda loss: None
+        self, stream: str, listeners: Sequence[Listener], on_loss: Callable[[Loss], None], *, batch: bool = False
     ) -> Subscription:
         """Create a subscription. All subscriptions share one connection, or one for each shard in a cluster."""
-        subscription = Subscription(self._feed(stream), listeners, on_loss)
+        subscription = Subscription(self._feed(stream), listeners, on_loss, batch=batch)
         self._subscriptions.add(subscription)
         return subscription
 

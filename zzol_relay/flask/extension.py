@@ -111,7 +111,9 @@ class FlaskRelay:
         """
         return self.current.record(target, channel, type, data, at=at, name=name)
 
-    def listener(self, stream: str, *, on_loss: Callable[[Loss], None] | None = None) -> Callable[[L], L]:
+    def listener(
+        self, stream: str, *, on_loss: Callable[[Loss], None] | None = None, batch: bool = False
+    ) -> Callable[[L], L]:
         """Subscribe the decorated function to a stream, like ``Relay.subscribe``, in each process serving requests.
 
         ::
@@ -128,7 +130,7 @@ class FlaskRelay:
 
         def decorate(listener: L) -> L:
             _check_listener(listener)
-            declared = DeclaredListener(stream, listener, on_loss or (lambda loss: None))
+            declared = DeclaredListener(stream, listener, on_loss or (lambda loss: None), batch)
             self._add(lambda lifecycle: lifecycle.add_listener(declared))
             return listener
 
@@ -232,7 +234,7 @@ def add_emitter(relay: FlaskRelay, stream: str, owner: object, forward: Listener
     """Subscribe an emitter to ``stream`` in each application, and bar hubs and other adapters from that stream."""
     relay._check_stream(stream)
     relay._add(lambda lifecycle: process_of(lifecycle.relay).adapter_streams.add_adapter(stream, owner))
-    declared = DeclaredListener(stream, forward, log_loss, is_emitter=True)
+    declared = DeclaredListener(stream, forward, log_loss, batch=True, is_emitter=True)
     relay._add(lambda lifecycle: lifecycle.add_listener(declared))
 
 

@@ -42,6 +42,7 @@ class DeclaredListener(NamedTuple):
     stream: str
     listener: Listener
     on_loss: Callable[[Loss], None]
+    batch: bool
     is_emitter: bool = False
 
 
@@ -148,7 +149,7 @@ class Lifecycle:
             if is_running_emitter and socketio is not None and not _has_earlier_clients(socketio.server):
                 listener = without_backlog(self.relay, declared.stream, listener)
             on_loss = in_app_context(self.app, declared.on_loss)
-            process.subscribe_in_background(declared.stream, listener, on_loss)
+            process.subscribe_in_background(declared.stream, listener, on_loss, batch=declared.batch)
 
     def _warn_if_duplicate(self, declared: DeclaredListener) -> None:
         """Warn if another application of this process passes the same entries to the same function."""

@@ -104,9 +104,7 @@ METRICS = (
         "Readers that got no response from Redis within subscription_timeout.",
     ),
     Metric("zzol_subscription_missed", "counter", "Entries that were trimmed before they were read.", ("stream_key",)),
-    Metric(
-        "zzol_subscription_listener_errors", "counter", "Batches for which a listener raised an error.", ("stream",)
-    ),
+    Metric("zzol_subscription_listener_errors", "counter", "Calls in which a listener raised an error.", ("stream",)),
     Metric("zzol_request_seconds", "histogram", "Time from sending a request to receiving its reply."),
     Metric("zzol_requests_failed", "counter", "Requests that ended without a reply.", ("stream", "reason")),
     Metric("zzol_requests_late_answers", "counter", "Replies that arrived after their request had ended.", ("stream",)),

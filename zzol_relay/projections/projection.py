@@ -112,6 +112,7 @@ class Projection(Mapping[str, S]):
             feed,
             [self._receive],
             self._lost,
+            batch=True,
             by_shard=True,
             on_demand=True,
             repeats=True,

@@ -134,7 +134,7 @@ class AsyncEmitter:
                 await stack.enter_async_context(self._relay)
             stack.push_async_callback(self._tasks.end)
             listener = await self._listener()
-            await stack.enter_async_context(self._relay.subscribe(self._stream, listener, on_loss=log_loss))
+            await stack.enter_async_context(self._relay.subscribe(self._stream, listener, on_loss=log_loss, batch=True))
             self._running = stack.pop_all()
         self._has_run = True
         return self

@@ -195,9 +195,9 @@ class Subscription:
     entries or might have, which includes every restart, failover and resharding. It receives ``EntriesMissed`` if
     entries were trimmed before they were read.
 
-    If a listener raises an exception, the batch isn't redelivered. The error is logged and counted in
-    ``listener_errors``, and other listeners are unaffected. At most one batch (500 entries) per shard is held in
-    memory.
+    Each call of a listener receives a list with one entry, so that an exception affects no other entry. With ``batch``,
+    it receives a whole batch instead. A failed call is counted in ``listener_errors`` and isn't repeated. The first
+    failure in each batch is logged. At most one batch (500 entries) per shard is held in memory.
 
     With ``by_shard``, listeners receive the shard key instead of the stream name. With ``on_demand``, the subscription
     reads only the shards that you ``open``, and ``on_reshard`` tells you when the stream has been resharded. With
@@ -210,6 +210,7 @@ class Subscription:
         listeners: Sequence[Listener],
         on_loss: Callable[[Loss], None] = lambda loss: None,
         *,
+        batch: bool = False,
         by_shard: bool = False,
         on_demand: bool = False,
         repeats: bool = False,
@@ -220,6 +221,7 @@ class Subscription:
         self._listeners = tuple(_checked(listener) for listener in listeners)
         refuse_async(on_loss=on_loss)
         self._on_loss = on_loss
+        self._batch = batch
         self._by_shard = by_shard
         self._feed = feed
         self._on_demand = on_demand
@@ -392,16 +394,26 @@ class Subscription:
                 return
         name = key if self._by_shard else self.stream
         for listener in self._listeners:
+            self._call(listener, name, entries)
+
+    def _call(self, listener: Listener, name: str, entries: Sequence[Entry]) -> None:
+        has_failed = False
+        calls = [entries] if self._batch else ([entry] for entry in entries)
+        for given in calls:
+            if listener not in self._listeners:
+                return
             try:
-                # Every reader in the process shares this batch, so give each listener a list that it may change.
-                listener(name, [*entries])
+                # Every reader in the process shares the batch, so give each listener a list that it may change.
+                listener(name, [*given])
             except CALLBACK_ERRORS as error:
                 self._count(error)
-                _log.error(
-                    "a listener raised an exception; this batch won't be redelivered to it",
-                    exc_info=redacting_exc_info(error, *(entry.data for entry in entries)),
-                    extra={"stream": self.stream, "first": entries[0].id, "entries": len(entries)},
-                )
+                if not has_failed:
+                    _log.error(
+                        "a listener raised an exception; these entries won't be redelivered to it",
+                        exc_info=redacting_exc_info(error, *(entry.data for entry in given)),
+                        extra={"stream": self.stream, "first": given[0].id, "entries": len(given)},
+                    )
+                has_failed = True
 
     def lost(self, loss: Loss) -> None:
         """Pass a loss to ``on_loss``. Called by ``Feed``."""

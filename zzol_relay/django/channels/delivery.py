@@ -73,7 +73,7 @@ class Delivery:
         # The new subscription won't receive earlier sends, so stop expecting them.
         self._arrivals = Arrivals(direct_channel(self._config))
         process.adapter_streams.add_adapter(self._config.stream, LAYER_BACKEND)
-        process.subscribe_in_background(self._config.stream, self._forward, log_loss)
+        process.subscribe_in_background(self._config.stream, self._forward, log_loss, batch=True)
         self._subscribed_with = process.generation
         self._subscribed_pid = os.getpid()
 

@@ -73,7 +73,7 @@ class Rooms:
         self._feeds = {feed.stream: feed for feed in feeds}
         self._subscriptions = {
             feed.stream: Subscription(
-                feed, [self._on_entries], self._on_loss, by_shard=True, on_demand=True, repeats=True,
+                feed, [self._on_entries], self._on_loss, batch=True, by_shard=True, on_demand=True, repeats=True,
                 on_reshard=functools.partial(self._follow_layout, feed.stream),
             )
             for feed in feeds
