@@ -58,6 +58,9 @@ def test_a_login_stays_on_https_and_gets_a_secure_cookie(
         assert ask(proxy, private, login.place, {"Cookie": cookie}).status == 200
 
         headers |= {"Cookie": cookie, "Accept": "text/html", "Referer": f"https://127.0.0.1:{private}{mount}/pauses"}
+        search = ask(proxy, private, f"{mount}/retries", headers, "payload=ORD-X")
+        assert (search.place.startswith(f"{mount}/retries?search="), "ORD-X" in search.place) == (True, False)
+        assert "Secure" in search.headers["Set-Cookie"].split("; ")
         assert ask(proxy, private, f"{mount}/logout", headers, "a=").place == f"{mount}/login"
         refused = ask(proxy, private, f"{mount}/pauses/pause", headers, "subject=all&reason=a")
         assert (refused.status, 'name="next" value="/pauses"' in refused.text) == (401, True)
