@@ -8,11 +8,13 @@ from typing import Any
 import msgspec
 import pytest
 
+from tests.support import outbox
 from tests.support.cli import run_cli
 from tests.support.consumers import FAST, ORDERS, add_entry
 from tests.support.outbox import add_consumer_dead_letter
 from tests.support.waiting import wait_until
 from zzol_relay import RetryLater
+from zzol_relay.dead_letters.sql.jobs import JobStore
 
 
 @pytest.fixture
@@ -39,14 +41,32 @@ def test_wait_prints_the_result_of_a_real_consumer(run, sqlite_engine, make_rela
     wait_until(lambda: failed.count() == 3)
     broken -= {"A", "B"}
     answer = run(f"{command} --all --yes --wait 1m")
-    assert (answer.code, answer.out.splitlines()[1:]) == (1, ["succeeded 2", "failed again 1", "still waiting 0"])
-    assert f"the events with these IDs failed again: {failed.list()[0].id}." in answer.err
+    totals = ["succeeded 2", f"failed again {int(not is_retry)}", "still waiting 0", *["postponed 1"] * is_retry]
+    assert (answer.code, answer.out.splitlines()[1:]) == (1, totals)
+    assert (f"the events with these IDs failed again: {failed.list()[0].id}." in answer.err) is not is_retry
     broken.clear()
     answer = run(f"{command} --all --yes --wait 1m")
     assert (answer.code, answer.out.splitlines()[1:]) == (0, ["succeeded 1", "failed again 0", "still waiting 0"])
 
 
-def test_the_wait_for_a_stopped_consumer_ends(run, sqlite_engine):
+@pytest.fixture(params=["recorded", "not recorded"])
+def jobs(request, monkeypatch):
+    """As if the operator lacked the grants on the tables of jobs, which SQLite can't refuse."""
+    if request.param == "not recorded":
+        monkeypatch.setattr(JobStore, "start", lambda self, job: setattr(job, "is_recorded", False))
+
+
+@pytest.mark.extended
+def test_wait_prints_the_result_of_the_outbox(run, sqlite_engine, make_relay, jobs):
+    worker = make_relay(sqlite_engine, outbox.STREAMS, worker=False, start=False)
+    outbox.record(worker, sqlite_engine, count=2)
+    outbox.execute(sqlite_engine, "UPDATE zzol_outbox_event SET status = 'DEAD_LETTER'")
+    with make_relay(sqlite_engine, outbox.STREAMS, worker=True, start=False):
+        answer = run("dead-letters replay --all --outbox --yes --wait 1m")
+    assert (answer.code, answer.out) == (0, "replayed 2\nsucceeded 2\nfailed again 0\nstill waiting 0\n")
+
+
+def test_the_wait_for_a_stopped_consumer_ends(run, sqlite_engine, jobs):
     add_consumer_dead_letter(sqlite_engine, 1)
     for command in ("dead-letters", "retries"):
         assert run(f"{command} discard 1 --yes --wait 1s").code == 2

@@ -7,7 +7,9 @@ import uuid
 import pytest
 
 from tests.support.cli import run_cli
+from tests.support.retry_rows import add_retry
 from tests.support.undone import add_undone
+from zzol_relay.app.internals import process_of
 
 
 @pytest.fixture
@@ -77,3 +79,12 @@ def test_mistakes_are_explained(run, arguments, code, said):
     answer = run("undone", *arguments)
     assert answer.code == code
     assert said in answer.err
+
+
+@pytest.mark.parametrize("command", ["undone", "retries"])
+def test_a_bulk_discard_names_its_filter(run, sqlite_engine, make_relay, monkeypatch, command):
+    add_retry(process_of(make_relay(sqlite_engine, start=False)).database, 1, "KeyError: 1")
+    questions = []
+    monkeypatch.setattr(f"zzol_relay.cli.{command}.confirm", lambda question, yes: questions.append(question))
+    assert run(command, "discard", "--all", "--type", "paid").code == 0
+    assert "(type paid)?" in questions[0]

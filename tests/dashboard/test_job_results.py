@@ -9,6 +9,7 @@ import pytest
 from sqlalchemy import update
 
 from tests.dashboard.forms import LIST, act, confirm, words
+from tests.support.cli import run_cli
 from tests.support.consumers import add_entry
 from tests.support.databases import ON_ONE_DATABASE, TABLES
 from tests.support.outbox import KEY, add_consumer_dead_letter, column, execute, make_dead, record
@@ -98,6 +99,28 @@ def test_a_selected_retry_is_skipped_only_if_its_cause_has_changed(producer, dat
         preview = admin.query("/retries/preview", {"do": "discard-selected", "id": producer.retries.list()[0].id})
         add_retry(database, 1, error)
         assert expected in words(confirm(admin, "/retries", preview))
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("tool", ["dashboard", "command line"])
+def test_a_bulk_discard_skips_the_retries_whose_cause_has_changed(
+    producer, database, admin, child_env, monkeypatch, tool
+):
+    def fail_again(*question: Any) -> None:
+        add_retry(database, 1, "OSError: new")
+        add_retry(database, 2, "KeyError: 'b'")
+
+    for number in (1, 2):
+        add_retry(database, number, "KeyError: 'a'")
+    if tool == "dashboard":
+        preview = admin.query("/retries/preview", {"do": "discard-matching"})
+        fail_again()
+        report = words(confirm(admin, "/retries", preview))
+    else:
+        monkeypatch.setattr("zzol_relay.cli.retries.confirm", fail_again)
+        report = run_cli("retries", "discard", "--all", **{f"ZZOL_{name}": url for name, url in child_env.items()}).err
+    assert [each.last_error for each in producer.retries.list()] == ["OSError: new"]
+    assert "1 event: failed again since the preview" in report
 
 
 @pytest.mark.extended

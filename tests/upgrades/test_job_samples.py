@@ -28,6 +28,20 @@ ITEMS = """
         ('5f0c1e9a7b3d2c485f0c1e9a', 1000, 7, NULL, NULL, NULL, 'billing', 'paid', 'KeyError', 'failed', '', '', NULL,
             '2027-01-05 06:00:00')
 """
+POSTPONED = """
+    INSERT INTO zzol_relay_job_item (job_id, position, letters, letter_id, event_id, channel, consumer, event_type,
+        cause, outcome, reason, other_actor, waits_for, created_at)
+    VALUES ('5f0c1e9a7b3d2c485f0c1e9a', 0, 1, 17, x'5edf712db35bc1006ade88a556354da3', 'orders:A', 'billing', 'paid',
+        'RetryLater at app.py:21 in pay', 'postponed', '', '', NULL, '2027-01-05 06:00:00')
+"""
+
+
+def test_a_postponed_retry_is_read(relay_tables, engine, database):
+    for statement in (JOB.replace("consumer-replay", "retries-retry"), POSTPONED):
+        execute(engine, statement)
+    job = JobStore(database).get("5f0c1e9a7b3d2c485f0c1e9a")
+    assert job is not None
+    assert JobResults(database).totals(job) == {"postponed": 1}
 
 
 def test_a_stored_job_is_read_and_gets_its_last_outcome(engine, make_relay):

@@ -41,7 +41,7 @@ from zzol_relay.cli.filters import (
     WithError,
     refuse_empty_consumer,
 )
-from zzol_relay.cli.jobs import Wait, act, name_letters, report
+from zzol_relay.cli.jobs import Wait, act, name_filter, name_letters, report
 from zzol_relay.cli.output import (
     MAX_GROUPS,
     print_groups,
@@ -324,7 +324,7 @@ def _refuse_both_kinds(relay: Relay, action: Action, row_filter: DeadLetterFilte
 
 
 def _move_matching(letters: Any, action: Action, row_filter: DeadLetterFilter, *, yes: bool, out_of_order: bool) -> Job:
-    filters = describe_filter(row_filter.given())
+    scope = name_filter(row_filter)
     if not yes:
         # Exclude events that fail or become old enough while the prompt is open: nobody has confirmed those.
         row_filter = freeze(row_filter, letters.store.now())
@@ -332,7 +332,7 @@ def _move_matching(letters: Any, action: Action, row_filter: DeadLetterFilter, *
     exhausted = letters.store.exhausted(row_filter) if action == "replay" and total else []
     report_exhausted(exhausted)
     if total:
-        confirm(_question(action, total, f" ({filters})" if filters else ""), yes)
+        confirm(_question(action, total, scope), yes)
     expected = None if yes else total - len(exhausted)
     return act(letters, action, row_filter, expected=expected, estimate=total, out_of_order=out_of_order)
 

@@ -20,12 +20,13 @@ from zzol_relay.dead_letters.api import process_user, run_job
 from zzol_relay.dead_letters.filters import DeadLetterFilter
 from zzol_relay.dead_letters.job import PAST_TENSE, Action, Job, main_totals
 from zzol_relay.dead_letters.sql.job_results import JobResults
-from zzol_relay.dead_letters.sql.jobs import JobStore
+from zzol_relay.dead_letters.sql.observed_outcomes import ObservedOutcomes
+from zzol_relay.operations.filter_words import describe_filter
 from zzol_relay.operations.formatting import parse_duration
 
 _POLL_INTERVAL_SECONDS = 0.5
 _MAX_LISTED = 5
-_UNSUCCESSFUL = (Outcome.FAILED, Outcome.WAITING, Outcome.DECLINED, Outcome.COMPENSATED, Outcome.UNKNOWN)
+_SETTLED = (Outcome.SUCCEEDED, Outcome.REJECTED, Outcome.DISCARDED, Outcome.SKIPPED)
 
 Wait = Annotated[
     float | None,
@@ -81,24 +82,31 @@ def name_letters(letters: Sequence[Any]) -> str:
     return "".join(lines) + (f"and {len(letters) - _MAX_LISTED:,} more\n" if len(letters) > _MAX_LISTED else "")
 
 
+def name_filter(row_filter: DeadLetterFilter) -> str:
+    """Return the filter in parentheses, to put at the end of a question. Call this before freezing the filter."""
+    words = describe_filter(row_filter.given())
+    return f" ({words})" if words else ""
+
+
 class _Waiter:
     def __init__(self, relay: Relay, jobs: Sequence[Job], timeout: float) -> None:
+        self._relay = relay
         self._database = process_of(relay).database
         self._results = JobResults(self._database)
         self._jobs = jobs
+        self._observed = {job.id: ObservedOutcomes(self._database, job, job.unrecorded) for job in jobs}
         self._timeout = timeout
-        self._heartbeat_interval = relay.settings.heartbeat_interval
         self._once = Once()
 
     def report(self) -> None:
-        if not all(job.is_recorded for job in self._jobs):
-            print_note(f"the outcome is not recorded. To use --wait, {JobStore(self._database).missing_grant}.")
-            raise typer.Exit(Exit.FAILED)
-        totals = self._wait()
+        self._wait()
+        by_job = [(job, self._final_totals(job)) for job in self._jobs]
+        totals: Counter[Outcome] = sum((each for _, each in by_job), Counter())
         for outcome, number in main_totals(totals).items():
             print(f"{outcome.label} {number}")
-        for job in self._jobs if totals[Outcome.FAILED] else ():
-            self._report_failures(job)
+        for job, each in by_job:
+            if each[Outcome.FAILED]:
+                self._report_failures(job, each[Outcome.FAILED])
         if totals[Outcome.WAITING]:
             print_note(
                 f"stopped waiting after {self._timeout:g} s. The remaining events stay queued."
@@ -106,38 +114,48 @@ class _Waiter:
             )
         if unknown := totals[Outcome.UNKNOWN]:
             print_note(f"the outcome is unknown for {quantity(unknown, 'event')}. {self._results.why_unknown}")
-        if any(totals[outcome] for outcome in _UNSUCCESSFUL):
+        if any(number and outcome not in _SETTLED for outcome, number in totals.items()):
             raise typer.Exit(Exit.FAILED)
 
-    def _report_failures(self, job: Job) -> None:
-        items = self._results.items(job, Outcome.FAILED, limit=_MAX_LISTED)
-        if not items:
-            return
-        ids = [str(item.event_id if job.action == "replay" else item.letter_id) for item in items]
-        others = self._results.totals(job)[Outcome.FAILED] - len(ids)
-        more = f" and {others:,} more" if others > 0 else ""
-        print_note(
-            f"the events with these IDs failed again: {', '.join(ids)}{more}."
-            f" The dashboard lists them at /jobs/{job.id}?only=failed"
-        )
-
-    def _wait(self) -> Counter[Outcome]:
+    def _wait(self) -> None:
         deadline = time.monotonic() + self._timeout
         moved = sum(job.moved for job in self._jobs)
         with progress("finished", moved) as report_progress:
-            while True:
-                totals: Counter[Outcome] = sum((self._results.totals(job) for job in self._jobs), Counter())
-                if not totals[Outcome.WAITING]:
-                    return totals
+            while waiting := sum(self._totals(job)[Outcome.WAITING] for job in self._jobs):
                 self._report_stopped_consumers()
                 remaining = deadline - time.monotonic()
                 if remaining <= 0:
-                    return totals
-                report_progress(moved - totals[Outcome.WAITING])
+                    return
+                report_progress(moved - waiting)
                 time.sleep(min(remaining, _POLL_INTERVAL_SECONDS))
+
+    def _totals(self, job: Job, *, checks_all: bool = False) -> Counter[Outcome]:
+        return self._results.totals(job) if job.is_recorded else self._observed[job.id].totals(checks_all=checks_all)
+
+    def _final_totals(self, job: Job) -> Counter[Outcome]:
+        """Count the outcomes. Where a consumer has stored none, look at the letters."""
+        totals = self._totals(job, checks_all=True)
+        if job.is_recorded and totals[Outcome.UNKNOWN]:
+            self._observed[job.id] = ObservedOutcomes(self._database, job, self._results.unknown(job))
+            seen = self._observed[job.id].totals(checks_all=True)
+            # If a letter is waiting again, someone else has replayed it since.
+            del seen[Outcome.WAITING]
+            totals[Outcome.UNKNOWN] -= seen.total()
+            totals += seen
+        return totals
+
+    def _report_failures(self, job: Job, failed: int) -> None:
+        stored = self._results.items(job, Outcome.FAILED, limit=_MAX_LISTED) if job.is_recorded else []
+        numbers = [item.letter_id or 0 for item in stored] + self._observed[job.id].failed[:_MAX_LISTED]
+        ids = self._relay.dead_letters.store.ids_of(numbers) if job.action == "replay" else numbers
+        ids = ids[:_MAX_LISTED]
+        more = f" and {failed - len(ids):,} more" if failed > len(ids) else ""
+        link = f" The dashboard lists them at /jobs/{job.id}?only=failed" if stored else ""
+        print_note(f"the events with these IDs failed again: {', '.join(map(str, ids))}{more}.{link}")
 
     def _report_stopped_consumers(self) -> None:
         for job in self._jobs:
-            for name in self._results.stopped_consumers(job, self._heartbeat_interval):
+            awaited = self._results.awaited_consumers(job) if job.is_recorded else self._observed[job.id].consumers
+            for name in self._results.stopped(awaited, self._relay.settings.heartbeat_interval):
                 if self._once.is_first(name):
                     print_note(f"no process runs the consumer {name}. Its events wait until you start one.")

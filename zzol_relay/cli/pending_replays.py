@@ -14,13 +14,12 @@ from zzol_relay.base.database.audit import AuditStore
 from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.context import confirm
 from zzol_relay.cli.failures import Exit
-from zzol_relay.cli.jobs import act, name_letters, report
+from zzol_relay.cli.jobs import act, name_filter, name_letters, report
 from zzol_relay.cli.output import print_note
 from zzol_relay.dead_letters.api import FailedEvents
 from zzol_relay.dead_letters.filters import DeadLetterFilter
 from zzol_relay.dead_letters.sql.failure_list import freeze
 from zzol_relay.dead_letters.sql.pending_replays import PendingReplayStore
-from zzol_relay.operations.filter_words import describe_filter
 
 Pending = Annotated[
     bool, typer.Option("--pending", help="Discard replays still waiting for their consumer, not dead letters.")
@@ -38,13 +37,12 @@ class WithoutPending(TyperCommand):
 def discard_pending(relay: Relay, ids: Sequence[int], row_filter: DeadLetterFilter, *, yes: bool) -> None:
     """Discard the pending replays in ``ids`` or, if ``ids`` is empty, all that match the filter."""
     store = _store(relay)
-    filters = describe_filter(row_filter.given())
+    scope = name_filter(row_filter)
     # Exclude replays requested while the prompt is open: the user hasn't confirmed those. A pending replay's
     # age is measured from its request.
     row_filter = freeze(row_filter, store.now())
     total = len(ids) or store.count(row_filter).number
     if total:
-        scope = f" ({filters})" if filters else ""
         named = name_letters(store.by_row_numbers(ids))
         confirm(f"{named}Permanently discard {quantity(total, 'pending replay')}{scope}?", yes)
     replays = FailedEvents(store, AuditStore(process_of(relay).database), wake=lambda: None)

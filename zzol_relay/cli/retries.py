@@ -11,12 +11,11 @@ from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.filters import InGroup, Limit, OfChannel, OfConsumer, OfType, WithError, refuse_empty_consumer
-from zzol_relay.cli.jobs import Wait, act, name_letters, report
+from zzol_relay.cli.jobs import Wait, act, name_filter, name_letters, report
 from zzol_relay.cli.output import MAX_GROUPS, print_groups, print_json, print_note, print_table
 from zzol_relay.dead_letters.filters import DeadLetterFilter
 from zzol_relay.dead_letters.sql.failure_list import freeze
 from zzol_relay.operations.formatting import format_relative
-from zzol_relay.operations.sql.retries import cause_code
 
 _DISCARD_HELP = (
     "Discard events permanently. Asks for confirmation.\n\n"
@@ -104,15 +103,17 @@ def move(
         else:
             # Exclude events that start failing while the prompt is open: the user hasn't confirmed those.
             store = relay.retries.store
+            scope = name_filter(row_filter)
             row_filter = freeze(row_filter, store.now())
             spared = 0 if ids else store.count_spared(row_filter)
             rows = ids or store.movable_rows("discard", row_filter)
             row_filter = dataclasses.replace(row_filter, only_rows=frozenset(rows))
             total = len(set(rows))
-            seen = store.by_row_numbers(ids or [])
+            causes = store.cause_codes(rows)
             if total:
-                confirm(f"{name_letters(seen)}Permanently discard {quantity(total, 'event')}?", yes)
-            changed = store.with_other_cause({each.id: cause_code(each) for each in seen})
+                named = name_letters(store.by_row_numbers(ids or []))
+                confirm(f"{named}Permanently discard {quantity(total, 'event')}{scope}?", yes)
+            changed = store.with_other_cause(causes)
             moved = report(relay, [act(relay.retries, "discard", ids or row_filter, expected=total, changed=changed)])
             if spared:
                 print_note(

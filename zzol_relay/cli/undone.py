@@ -11,7 +11,7 @@ from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.filters import After, All, Count, Limit, OfChannel, OfType, Payload
-from zzol_relay.cli.jobs import act, name_letters, report
+from zzol_relay.cli.jobs import act, name_filter, name_letters, report
 from zzol_relay.cli.output import print_json, print_json_line, print_pairs, print_table, undone_fields
 from zzol_relay.dead_letters.filters import DeadLetterFilter
 from zzol_relay.dead_letters.sql.failure_list import freeze
@@ -143,13 +143,14 @@ def discard(
         raise typer.BadParameter("filters need --all")
     with open_relay(options_of(context)) as relay:
         undone = relay.undone_events
+        scope = name_filter(row_filter)
         # Exclude events that are discovered or become old enough while the prompt is open.
         row_filter = freeze(row_filter, undone.store.now())
         total = len(ids) or undone.count(row_filter)
         if total:
             events = quantity(total, "undone event")
             named = name_letters(undone.store.by_row_numbers(ids))
-            confirm(f"{named}Discard {events}? An undone event may be the only trace of its transaction.", yes)
+            confirm(f"{named}Discard {events}{scope}? An undone event may be the only trace of its transaction.", yes)
         moved = report(relay, [act(undone, "discard", ids or row_filter, expected=total)])
     if not moved:
         raise typer.Exit(Exit.FAILED)

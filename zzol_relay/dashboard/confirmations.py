@@ -50,7 +50,6 @@ from zzol_relay.operations.compared_settings import consumers_that_apply_replays
 from zzol_relay.operations.diagnosis import is_silent
 from zzol_relay.operations.diagnosis.disagreements import deployment_settings
 from zzol_relay.operations.formatting import parse_number, parse_time
-from zzol_relay.operations.sql.retries import cause_code
 
 _MAX_COUNTED_ROWS = 100_000
 """The preview stops counting after this many dead letters, if many of them match."""
@@ -167,14 +166,11 @@ class Confirmations:
         reasons = {id: self._store.why_closed(action, found[id]) if id in found else Skip.MISSING for id in ids}
         movable = [id for id in ids if reasons[id] is None]
         letters = [found[id] for id in movable]
-        fields: list[tuple[str, Any]] = [("id", id) for id in movable]
-        if self._kind == RETRIES:
-            fields.append(("causes", _join([cause_code(each) for each in letters])))
         return _Preview(
             counted=PreviewCount(len(movable), exact=True),
             which=movable,
             errors=self._errors(letters),
-            fields=fields,
+            fields=[*(("id", id) for id in movable), *self._causes_field(movable)],
             named=(letters or list(found.values()))[:_MAX_NAMED_LETTERS],
             skips=Counter(filter(None, reasons.values())),
         )
@@ -191,7 +187,7 @@ class Confirmations:
             counted=PreviewCount(len(movable), exact=True, first_rows=movable),
             which=store.ids_of(movable),
             errors=self._errors(letters),
-            fields=[("rows", _join(movable))],
+            fields=self._pin(movable),
             named=letters[:_MAX_NAMED_LETTERS],
             skips=+Counter({Skip.EXHAUSTED: len(exhausted)}),
             spared=spared,
@@ -209,26 +205,35 @@ class Confirmations:
         )
         preview = _Preview(counted, wanted, errors, fields=[], skips=+Counter({Skip.EXHAUSTED: counted.exhausted}))
         if len(counted.first_rows) == counted.number:
-            preview.fields.append(("rows", _join(counted.first_rows)))
+            preview.fields = self._pin(counted.first_rows)
         elif self._kind == RETRIES and counted.number <= _MAX_PINNED_RETRIES:
-            preview.fields.append(("rows", _join(store.movable_rows(action, wanted, limit=counted.number))))
+            preview.fields = self._pin(sorted(store.movable_rows(action, wanted, limit=counted.number)))
         if counted.number <= _MAX_NAMED_LETTERS:
             preview.named = store.by_row_numbers(counted.first_rows)
         if self._kind == RETRIES and action == "discard":
             preview.spared = store.count_spared(wanted, scan_limit=counted.scanned)
         return preview
 
+    def _pin(self, rows: Sequence[int]) -> list[tuple[str, Any]]:
+        return [("rows", _join(rows)), *self._causes_field(rows)]
+
+    def _causes_field(self, rows: Sequence[int]) -> list[tuple[str, Any]]:
+        """Retries keep failing while the page is open, so only a new cause counts as a change."""
+        if self._kind != RETRIES:
+            return []
+        codes = self._store.cause_codes(rows)
+        return [("causes", _join(codes.get(number, 0) for number in rows))]
+
     def _confirmed(self, job: Job, scope: str, form: Form) -> Sequence[Any] | DeadLetterFilter:
         """Return what the confirmation form selects. Add the retries that have changed since to ``job``."""
         store = self._store
-        rows = _parse_numbers(form.get("rows"))
+        rows = self._parse_ids(form.all("id")) if scope == "selected" else _parse_numbers(form.get("rows"))
+        if self._kind == RETRIES:
+            job.changed = store.with_other_cause(dict(zip(rows, _parse_numbers(form.get("causes")), strict=False)))
         if scope == "selected":
-            ids = self._parse_ids(form.all("id"))
-            if self._kind == RETRIES:
-                job.changed = store.with_other_cause(dict(zip(ids, _parse_numbers(form.get("causes")), strict=False)))
-            return ids
+            return rows
         if scope == "found":
-            job.changed = frozenset(rows).difference(store.movable_among(rows, job.verb))
+            job.changed |= frozenset(rows).difference(store.movable_among(rows, job.verb))
             return list(store.ids_of(rows))
         _refuse_search(form)
         wanted = Query({name: form.get(name) for name in Query.NAMES}).filter()

@@ -38,7 +38,7 @@ _POLL_FOR_SECONDS = 3600.0
 """A page stops updating itself this long after its job's last batch."""
 _NOT_FOUND = (
     "There is no such job. If it has just started, reload this page. Jobs of releases before 2.0 are only in the audit"
-    " log, with their outcome not recorded."
+    " log, with their outcome not recorded. So are those of a dashboard without the grants on {table}."
 )
 
 
@@ -110,7 +110,7 @@ class JobPages:
         id = request.path_params["id"]
         job = await self._site.fetch(self._site.jobs.get, self._store, id) if is_job_id(id) else None
         if job is None:
-            raise HTTPException(404, _NOT_FOUND)
+            raise HTTPException(404, _NOT_FOUND.format(table=self._site.parts.audit.database.tables.job.name))
         return job
 
     def _read_result(self, job: Job, kind: str, only: Outcome | None, page: int) -> _Result:
@@ -123,7 +123,8 @@ class JobPages:
         if totals[Outcome.SKIPPED]:
             result.skips = results.skips(job)
         if totals[Outcome.WAITING]:
-            result.stopped_consumers = results.stopped_consumers(job, self._site.settings.heartbeat_interval)
+            awaited = results.awaited_consumers(job)
+            result.stopped_consumers = results.stopped(awaited, self._site.settings.heartbeat_interval)
         elif job.state != "running" and totals.total() > 1:
             # This reads every item, so leave it out for as long as the page updates itself.
             result.groups = results.groups(job)

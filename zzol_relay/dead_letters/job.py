@@ -7,10 +7,11 @@ import enum
 import re
 import secrets
 import uuid
+from array import array
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple, cast
 
 from zzol_relay.base.database.job_items import Outcome
 from zzol_relay.base.plurals import quantity
@@ -69,6 +70,13 @@ _SKIP_REASONS = {
 }
 
 
+class Batch(NamedTuple):
+    """The row numbers of letters that one transaction has queued for another attempt, and the database's time of it."""
+
+    at: datetime
+    letter_ids: Sequence[int]
+
+
 @dataclasses.dataclass(slots=True, kw_only=True)
 class Job:
     """The request for a job, and its progress. ``moved`` counts the letters that were replayed, retried or discarded.
@@ -99,17 +107,19 @@ class Job:
     skipped: Counter[tuple[Skip, str]] = dataclasses.field(default_factory=Counter)
     """The number of skipped letters, by reason and other actor."""
     next_position: int = 0
+    unrecorded: list[Batch] = dataclasses.field(default_factory=list)
+    """The letters that wait for an attempt, if there are no stored items that name them."""
 
     @property
     def verb(self) -> Action:
-        return "replay" if self.action.endswith("replay") else "retry" if self.action.endswith("retry") else "discard"
+        return cast(Action, self.action.rpartition("-")[2])
 
     @property
     def remaining(self) -> int | None:
         """How many of the confirmed letters are neither moved nor skipped."""
         return None if self.expected is None else max(0, self.expected - self.moved - self.skipped.total())
 
-    def add_batch(self, items: Sequence[JobItem], moved: int, stop_requested_by: str) -> None:
+    def add_batch(self, items: Sequence[JobItem], moved: int, at: datetime, stop_requested_by: str) -> None:
         """Count a batch that has committed."""
         self.moved += moved
         self.next_position += len(items)
@@ -117,6 +127,8 @@ class Job:
         for item in items:
             if item.reason:
                 self.skipped[item.reason, item.other_actor] += item.letters
+        if not self.is_recorded and (waiting := [item.letter_id or 0 for item in items if item.waits_for]):
+            self.unrecorded.append(Batch(at, array("q", waiting)))
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)

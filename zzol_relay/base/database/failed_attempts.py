@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 import uuid
+from collections import defaultdict
 from collections.abc import Collection, Sequence
 from datetime import timedelta
 from typing import Any
@@ -107,6 +108,7 @@ def record_attempts(connection: Connection, tables: Tables, consumer: str, attem
     new = []
     changed = []
     retried = []
+    ended = defaultdict(list)
     for attempt in attempts:
         before = known.get(attempt.event_id)
         times = [*(before.attempt_times.split() if before else ()), now.isoformat()]
@@ -124,7 +126,8 @@ def record_attempts(connection: Connection, tables: Tables, consumer: str, attem
             changed.append({**values, "row": before.id})
             # A consumer's last attempt goes on until it has stored the dead letter, or compensated the event.
             if attempt.retry_in is not None or not consumer:
-                retried.append((before.id, next_retry(consumer, attempt.event_id)))
+                retried.append(before.id)
+                ended[outcome_of_failure(attempt.error.text)].append(next_retry(consumer, attempt.event_id))
         else:
             names = ("event_id", "stream_key", "channel", "sequence", "event_type")
             event = {name: getattr(attempt, name) for name in names}
@@ -134,8 +137,14 @@ def record_attempts(connection: Connection, tables: Tables, consumer: str, attem
     if changed:
         connection.execute(update(t).where(t.c.id == bindparam("row")), changed)
     if retried and consumer:
-        connection.execute(update_by_key(t).where(t.c.id.in_([id for id, _ in retried])).values(running_until=None))
-    end_waits(connection, tables, [name for _, name in retried], Outcome.FAILED)
+        connection.execute(update_by_key(t).where(t.c.id.in_(retried)).values(running_until=None))
+    for outcome, waits in ended.items():
+        end_waits(connection, tables, waits, outcome)
+
+
+def outcome_of_failure(error: str) -> Outcome:
+    """Return the outcome of a retry whose attempt has ended with this stored error."""
+    return Outcome.POSTPONED if error.startswith(Wait.ASKED.prefix("")) else Outcome.FAILED
 
 
 def outcome_columns(tables: Tables) -> tuple[Any, Any]:

@@ -26,6 +26,8 @@ class Outcome(enum.StrEnum):
     SUCCEEDED = "succeeded"
     FAILED = "failed"
     WAITING = "waiting"
+    POSTPONED = "postponed"
+    """The handler answered a retry with ``RetryLater``. A postponed replay keeps waiting, as it is still queued."""
     REJECTED = "rejected"
     DISCARDED = "discarded"
     COMPENSATED = "compensated"

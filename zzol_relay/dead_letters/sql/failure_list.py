@@ -544,7 +544,8 @@ class FailureList(Generic[Letter, Id]):
                 letters = [letter for letter in letters if letter.id in which.only_rows]
                 unmatched.difference_update(letter.id for letter in letters)
             if letters:
-                self._move(job, self._ids(letters), letters, letters, detail, which.failed_before)
+                unchanged = [letter for letter in letters if letter.id not in job.changed]
+                self._move(job, self._ids(letters), letters, unchanged, detail, which.failed_before)
                 yield
             if page.next is None:
                 break
@@ -600,7 +601,7 @@ class FailureList(Generic[Letter, Id]):
         letters = sorted(letters, key=lambda letter: letter.id)
         causes = name_causes(self._db, self._t, [letter.id for letter in letters], location=self._location_column())
 
-        def work(connection: Connection, parts: Sequence[Sequence[Any]]) -> tuple[list[JobItem], int, str]:
+        def work(connection: Connection, parts: Sequence[Sequence[Any]]) -> tuple[list[JobItem], int, datetime, str]:
             changed: list[Any] = []
             skips: dict[int, Skip] = {}
             for part in filter(None, parts):
@@ -620,7 +621,8 @@ class FailureList(Generic[Letter, Id]):
                 connection, self._db.tables, actor=job.actor, action=job.action, affected=len(changed),
                 detail={**named, **detail, **flag, **audit_summary(job, items)},
             )  # fmt: skip
-            return items, len(changed), self.jobs.add_batch(connection, job, items, len(changed))
+            at = connection.execute(select(utc_now())).scalar_one()
+            return items, len(changed), at, self.jobs.add_batch(connection, job, items, len(changed), at)
 
         try:
             batch = self._db.run(job.verb, lambda connection: work(connection, [movable]))
@@ -630,9 +632,14 @@ class FailureList(Generic[Letter, Id]):
         job.add_batch(*batch)
 
     def _item(self, job: Job, letter: Any, cause: str, skip: Skip | None) -> JobItem:
-        waits = skip is None and job.verb != "discard"
+        if skip:
+            outcome = Outcome.SKIPPED
+        elif job.verb == "discard":
+            outcome = Outcome.DISCARDED
+        else:
+            outcome = Outcome.WAITING
         return JobItem(
-            outcome=Outcome.SKIPPED if skip else Outcome.WAITING if waits else Outcome.DISCARDED,
+            outcome=outcome,
             letter_id=letter.id,
             event_id=letter.event_id,
             channel=letter.channel,
@@ -640,7 +647,7 @@ class FailureList(Generic[Letter, Id]):
             event_type=letter.event_type or "",
             cause=cause,
             reason=skip,
-            waits_for=self._next_attempt(letter) if waits else None,
+            waits_for=self._next_attempt(letter) if outcome is Outcome.WAITING else None,
         )
 
     def _next_attempt(self, letter: Any) -> str:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import uuid
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -20,7 +21,7 @@ from zzol_relay.base.database.failed_attempts import RETRYING, is_retrying, is_r
 from zzol_relay.base.database.job_items import Outcome, consumer_replay, outbox_replay
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 from zzol_relay.base.deployment.sql.instances import InstanceStore
-from zzol_relay.dead_letters.job import Job, JobItem, Skip
+from zzol_relay.dead_letters.job import Batch, Job, JobItem, Skip
 from zzol_relay.dead_letters.sql.jobs import to_job
 
 _MAX_CHECKED_PAGES = 20
@@ -114,11 +115,26 @@ class JobResults:
             return []
         return [PastAction(row.created_at, to_job(row), _item(row)) for row in rows]
 
-    def stopped_consumers(self, job: Job, heartbeat_interval: float) -> list[str]:
-        """Return the consumers that the job's letters are waiting for, but that no process is running."""
+    def unknown(self, job: Job) -> Iterator[Batch]:
+        """Yield the letters whose attempt has left no outcome."""
+        c = self._t.c
+        chosen = select(c.position, c.letter_id, c.created_at).order_by(c.position).limit(MAX_KEYS)
+        chosen = chosen.where(c.job_id == job.id, c.outcome == Outcome.UNKNOWN.value, c.letter_id.is_not(None))
+        last = -1
+        while rows := self._read_by_outcome(chosen.where(c.position > last)):
+            for at, items in itertools.groupby(rows, key=lambda row: row.created_at):
+                yield Batch(at, [item.letter_id for item in items])
+            last = rows[-1].position
+
+    def awaited_consumers(self, job: Job) -> set[str]:
+        """Return the consumers that the job's letters are waiting for."""
         c = self._t.c
         waiting = select(c.consumer).where(c.job_id == job.id, c.outcome == Outcome.WAITING.value).distinct()
-        needed = {name for (name,) in self._read_by_outcome(waiting) if name}
+        return {name for (name,) in self._read_by_outcome(waiting)}
+
+    def stopped(self, consumers: set[str], heartbeat_interval: float) -> list[str]:
+        """Return those of the consumers that no process is running."""
+        needed = consumers - {""}
         if not needed:
             return []
         running = [each for each in InstanceStore(self._db).all() if not each.is_silent(heartbeat_interval)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Sequence
+from datetime import datetime
 from typing import Any
 
 from sqlalchemy import Connection, Row, select, update
@@ -60,13 +61,13 @@ class JobStore:
             job.is_recorded = True
         return True
 
-    def add_batch(self, connection: Connection, job: Job, items: Sequence[JobItem], moved: int) -> str:
+    def add_batch(self, connection: Connection, job: Job, items: Sequence[JobItem], moved: int, at: datetime) -> str:
         """Store a batch in the transaction that moves its letters. Return who has asked the job to stop, or ''."""
         if not job.is_recorded:
             return ""
         self._name_other_actors(connection, items)
-        shared = {"job_id": job.id, "created_at": connection.scalar(select(utc_now()))}
-        rows = [{**_values(item), **shared, "position": at} for at, item in enumerate(items, job.next_position)]
+        shared = {"job_id": job.id, "created_at": at}
+        rows = [{**_values(item), **shared, "position": place} for place, item in enumerate(items, job.next_position)]
         if rows:
             connection.execute(self._items.insert(), rows)
         is_this = self._t.c.id == job.id

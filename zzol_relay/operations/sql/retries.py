@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import uuid
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -78,9 +78,16 @@ class RetryStore(FailureList[Retry, int]):
         chosen = self._listed(wanted, "oldest", None).where(*self._matching(wanted), *self._movable(action))
         return frozenset(row.id for row in self._db.read("failures", chosen.limit(limit)))
 
+    def cause_codes(self, numbers: Collection[int]) -> dict[int, int]:
+        """Return a checksum of the type and location of each retry's last error."""
+        c = self._t.c
+        rows = self._read_numbered(select(c.id, c.last_error, c.location), list(numbers))
+        causes = {id: f"{error.partition(': ')[0]} {location}" for id, error, location in rows}
+        return {id: zlib.crc32(cause.encode(errors="replace")) for id, cause in causes.items()}
+
     def with_other_cause(self, seen: Mapping[int, int]) -> frozenset[int]:
-        """Return the retries whose ``cause_code`` is no longer the given one. Another failure alone changes nothing."""
-        return frozenset(each.id for each in self.by_row_numbers(list(seen)) if cause_code(each) != seen[each.id])
+        """Return the retries whose cause code is no longer the given one. Another failure alone changes nothing."""
+        return frozenset(id for id, code in self.cause_codes(seen).items() if code != seen[id])
 
     def _movable(self, action: Action) -> list[ColumnElement[bool]]:
         if action != "discard":
@@ -221,11 +228,6 @@ class RetryStore(FailureList[Retry, int]):
             earlier = (t.c.outcome.in_(("stale", "dead", "declined")), t.c.processed_at < retry.last_at)
             return connection.execute(update(t).filter_by(**key).where(*earlier).values(discarded)).rowcount == 1
         return True
-
-
-def cause_code(retry: Retry) -> int:
-    """Return a checksum of the type and location of a retry's last error."""
-    return zlib.crc32(f"{retry.last_error.partition(': ')[0]} {retry.location}".encode(errors="replace"))
 
 
 def _status(row: Row[Any]) -> str:
