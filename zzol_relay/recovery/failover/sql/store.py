@@ -14,7 +14,7 @@ from datetime import datetime
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
-from sqlalchemy import Connection, and_, literal, literal_column, select, text, true, update
+from sqlalchemy import Connection, and_, bindparam, literal, literal_column, select, text, true, update
 from sqlalchemy.exc import IntegrityError
 
 from zzol_relay.base.config.settings import Settings
@@ -112,8 +112,11 @@ class TimelineStore:
                 "id": literal_column(_SERVER_ID),
                 "name": literal_column("DATABASE()"),
             }
-        self._server = server["server"]
-        self._started = server["started"]
+        # Check the server as well as the version, because a failover since the read may have left the row unchanged.
+        is_same_server = and_(server["server"] == bindparam("server"), server["started"] == bindparam("started"))
+        self._is_same_server = select(is_same_server)
+        self._swap = update(t).where(t.c.name == bindparam("row"), t.c.holder == bindparam("version"), is_same_server)
+        self._swap_with_time = self._swap.values(last_run_at=utc_now())
         self._state = select(
             *(value.label(name) for name, value in server.items()),
             cell(DEPLOYMENT, t.c.holder),
@@ -222,7 +225,7 @@ class TimelineStore:
             return False
         new = msgspec.structs.replace(timeline, count=timeline.count + 1)
         # Preserve last_run_at, which ``restore_was_reported`` uses as the time of the worker's last round.
-        return self._save(TIMELINE, old.identity, old.timeline.version, new, at=self._t.c.last_run_at)
+        return self._save(TIMELINE, old.identity, old.timeline.version, new, keeps_time=True)
 
     def save_redis(self, old: DatabaseState, new: NamedRedis) -> bool:
         """Save which Redis is current. Return False if the compare-and-swap fails."""
@@ -248,27 +251,19 @@ class TimelineStore:
         value: object,
         *,
         also: Callable[[Connection], None] | None = None,
-        at: Any = None,
+        keeps_time: bool = False,
     ) -> bool:
-        t = self._t
-        values = {
-            "holder": secrets.token_bytes(16),
-            "progress": msgspec.json.encode(value),
-            "last_run_at": utc_now() if at is None else at,
-        }
-
-        # Check the server as well as the version, because a failover since the read may have left the row unchanged.
-        is_same_server = and_(self._server == identity.server, self._started == identity.started)
+        values = {"holder": secrets.token_bytes(16), "progress": msgspec.json.encode(value)}
+        server = {"server": identity.server, "started": identity.started}
+        swap = self._swap if keeps_time else self._swap_with_time
 
         def work(connection: Connection) -> bool:
             if version is None:
-                if not connection.execute(select(is_same_server)).scalar_one():
+                if not connection.execute(self._is_same_server, server).scalar_one():
                     return False
-                connection.execute(t.insert().values(name=name, **values))
-            else:
-                unchanged = update(t).where(t.c.name == name, t.c.holder == version, is_same_server)
-                if not connection.execute(unchanged.values(values)).rowcount:
-                    return False
+                connection.execute(self._t.insert().values(name=name, last_run_at=utc_now(), **values))
+            elif not connection.execute(swap, {"row": name, "version": version, **server, **values}).rowcount:
+                return False
             if also is not None:
                 also(connection)
             return True

@@ -9,13 +9,14 @@ from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 import orjson
-from sqlalchemy import Connection, Row, Select, Table, bindparam, func, select, true, update
+from sqlalchemy import ColumnElement, Connection, Row, Select, Table, bindparam, func, select, true, update
 from sqlalchemy.exc import IntegrityError
 
 from zzol_relay.base.batches import batched
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
 from zzol_relay.base.database.row_status import Status
+from zzol_relay.base.database.tables import Tables
 from zzol_relay.recovery.losses.shard_state import UNVERIFIED, Cursor, PublishedEntry, ShardState, Witness
 from zzol_relay.recovery.losses.sql.stream_rows import StreamRows
 
@@ -75,18 +76,24 @@ class CheckProgress:
 
 def read_progress(connection: Connection, database: Database, keys: Collection[str] | None = None) -> CheckProgress:
     """Read the check's progress, with the states of all shards or of those in ``keys``."""
-    check = database.tables.check
     shard = database.tables.shard
     is_chosen = true() if keys is None else shard.c.stream_key.in_(sorted(keys))
-    # Use a single statement because the poller runs this every second. The outer join returns one row per shard, or a
-    # single row if there are no shards.
-    both = select(check, shard, utc_now().label("now")).select_from(check.outerjoin(shard, is_chosen))
-    rows = connection.execute(both).all()
+    return _read_progress(connection, _select_progress(database.tables, is_chosen), select(shard).where(is_chosen))
+
+
+def _select_progress(tables: Tables, is_chosen: ColumnElement[bool]) -> Select[Any]:
+    """Build a query that returns one row per chosen shard, or a single row if there are no shards."""
+    both = tables.check.outerjoin(tables.shard, is_chosen)
+    return select(tables.check, tables.shard, utc_now().label("now")).select_from(both)
+
+
+def _read_progress(connection: Connection, progress: Select[Any], only_shards: Select[Any]) -> CheckProgress:
+    rows = connection.execute(progress).all()
     if not rows:
         # No check has been saved yet.
         now: datetime = connection.execute(select(utc_now())).scalar_one()
         start = Cursor(now - MAX_MARK_COMMIT_LAG)
-        return CheckProgress(now, 0, start, start, _states(connection.execute(select(shard).where(is_chosen))))
+        return CheckProgress(now, 0, start, start, _states(connection.execute(only_shards)))
     row = rows[0]
     now = row.now
     start = Cursor(now - MAX_MARK_COMMIT_LAG)
@@ -109,6 +116,13 @@ class VerificationStore:
 
     def __init__(self, database: Database) -> None:
         self._db = database
+        # Build the statements of a round once, because that takes longer than running them.
+        check = database.tables.check
+        shard = database.tables.shard
+        self._progress = _select_progress(database.tables, true())
+        self._shards = select(shard)
+        self._update_check = update(check).where(check.c.id == _ROW_ID, check.c.version == bindparam("old_version"))
+        self._update_shard = update(shard).where(shard.c.stream_key == bindparam("key"))
         t = database.tables.outbox
         # PyMySQL decodes each column in Python, so fetching a single JSON column is much faster.
         fields = func.json_array(t.c.id, t.c.stream_key, t.c.stream_entry_id, mark_of(t), t.c.due_at)
@@ -119,7 +133,7 @@ class VerificationStore:
             (t.c.due_at > bindparam("at")) | (t.c.id > bindparam("row_id")),
             t.c.due_at <= bindparam("until"),
         )
-        self._rows = database.tables.by_due(select(fields).where(*between))
+        self._rows = database.tables.by_due(select(fields).where(*between)).limit(bindparam("size"))
         tally = func.json_array(t.c.due_at, func.count(), func.sum(t.c.id), func.max(t.c.id))
         by_time = database.tables.by_due(select(tally).where(*between)).group_by(t.c.due_at)
         self._markings = by_time.order_by(None).order_by(t.c.due_at).limit(_MAX_MARKINGS_PER_QUERY)
@@ -133,12 +147,12 @@ class VerificationStore:
         )
 
     def read(self) -> CheckProgress:
-        return self._db.run_autocommit("loss_check", lambda connection: read_progress(connection, self._db))
+        return self._db.run_autocommit("loss_check", lambda each: _read_progress(each, self._progress, self._shards))
 
     def published(self, after: Cursor, until: datetime, size: int = PAGE) -> Iterator[list[PublishedEntry]]:
         """Yield non-empty pages of the rows that follow the cursor ``after`` and were marked up to ``until``."""
         while after.at <= until:
-            page = [PublishedEntry(*fields) for fields in self._read_between(self._rows.limit(size), after, until)]
+            page = [PublishedEntry(*fields) for fields in self._read_between(self._rows, after, until, size=size)]
             if page:
                 yield page
             if len(page) < size:
@@ -163,8 +177,8 @@ class VerificationStore:
                     yield [row for row in page if row.id not in read_by_id]
                 return
             for some in batched(ids, PAGE):
-                chosen = self._rows_by_id.params(ids=some)
-                yield [PublishedEntry(*fields) for fields in self._read_between(chosen, start, until)]
+                found = self._read_between(self._rows_by_id, start, until, ids=some)
+                yield [PublishedEntry(*fields) for fields in found]
             read_by_id.update(ids)
 
     def markings(self, after: Cursor, until: datetime) -> Iterator[list[Marking]]:
@@ -183,8 +197,9 @@ class VerificationStore:
         values = {"row_id": row_id, "entry_id": entry_id}
         return self._db.run_autocommit("loss_check", lambda each: each.execute(self._marked_at, values).scalar())
 
-    def _read_between(self, query: Select[Any], after: Cursor, until: datetime) -> Any:
-        rows = self._db.read("loss_check", query.params(at=after.at, row_id=after.id, until=until))
+    def _read_between(self, query: Select[Any], after: Cursor, until: datetime, **others: object) -> Any:
+        values = {"at": after.at, "row_id": after.id, "until": until, **others}
+        rows = self._db.run_autocommit("loss_check", lambda connection: connection.execute(query, values).all())
         return orjson.loads(f"[{','.join(row[0] for row in rows)}]")
 
     def save(self, old: CheckProgress, new: CheckProgress) -> bool:
@@ -204,12 +219,11 @@ class VerificationStore:
             "rechecked_at": new.rechecked.at,
             "rechecked_id": new.rechecked.id,
         }
-        unchanged = update(check).where(check.c.id == _ROW_ID, check.c.version == old.version)
 
         def work(connection: Connection) -> bool:
             if not old.version:
                 connection.execute(check.insert().values(id=_ROW_ID, **values))
-            elif not connection.execute(unchanged.values(values)).rowcount:
+            elif not connection.execute(self._update_check, {**values, "old_version": old.version}).rowcount:
                 return False
             for key in sorted(changed.keys() - old.shards.keys()):
                 # A process running an earlier release may insert the same row.
@@ -217,7 +231,7 @@ class VerificationStore:
                     connection.execute(shard.insert().values(stream_key=key, epoch=""))
             if changed:
                 rows = [{"key": key, **_columns(changed[key])} for key in sorted(changed)]
-                connection.execute(update(shard).where(shard.c.stream_key == bindparam("key")), rows)
+                connection.execute(self._update_shard, rows)
             return True
 
         try:
