@@ -36,7 +36,7 @@ def is_original(package: str, cls: object) -> bool:
 
 def is_mock(value: object) -> bool:
     # Match by name, because the third-party "mock" package doesn't share its classes with unittest.mock.
-    return any(base.__name__ == "NonCallableMock" for base in type(value).__mro__)
+    return "NonCallableMock" in [base.__name__ for base in type(value).__mro__]
 
 
 def _package_of(value: object) -> str:

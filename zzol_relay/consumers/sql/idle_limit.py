@@ -31,11 +31,11 @@ class IdleLimit:
         self._info = info = connection.info
         self._driver: Any = connection.connection.dbapi_connection
         self._driver_error = connection.dialect.loaded_dbapi.Error
-        if connection.dialect.name == "sqlite" or _has_unbuffered_cursors(connection):
+        if self.is_set or connection.dialect.name == "sqlite" or _has_unbuffered_cursors(connection):
             return
         if _ORIGINAL not in info:
             info[_ORIGINAL] = int(connection.exec_driver_sql("SELECT @@SESSION.wait_timeout").scalar_one())
-        if self.is_set or info[_ORIGINAL] <= IDLE_LIMIT_SECONDS:
+        if info[_ORIGINAL] <= IDLE_LIMIT_SECONDS:
             return
         send_to_driver(connection, f"SET SESSION wait_timeout = {IDLE_LIMIT_SECONDS}")
         info[_IS_SET] = True

@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from typing import Generic, TypeVar
 
@@ -18,7 +18,7 @@ from sqlalchemy.util import greenlet_spawn
 
 from zzol_relay.base.database.sqlalchemy_private import max_overflow
 
-S = TypeVar("S")
+S = TypeVar("S", threading.Semaphore, asyncio.Semaphore)
 
 _has_slot: ContextVar[bool] = ContextVar("zzol_relay_has_place", default=False)
 
@@ -39,10 +39,16 @@ class _Slots(Generic[S]):
     given_up: threading.Lock = dataclasses.field(default_factory=threading.Lock)
     """Locked permanently once ``of_consumers`` has lost the slot that is reserved for snapshots."""
 
-    def count(self, acquired: S, taken: ExitStack) -> None:
+    def hold(self, acquired: S, taken: list[S]) -> None:
+        taken.append(acquired)
         if acquired is self.of_consumers:
             self.consumers.append(None)
-            taken.callback(self.consumers.pop)
+
+    def release(self, taken: list[S]) -> None:
+        for semaphore in reversed(taken):
+            if semaphore is self.of_consumers:
+                self.consumers.pop()
+            semaphore.release()
 
 
 class PoolShare:
@@ -89,7 +95,8 @@ class PoolShare:
         if not isinstance(pool, QueuePool):
             return False
         # A share without a limit may still serve a pool that has one.
-        limit = self.max_slots if max_overflow(pool) < 0 else min(self.max_slots, pool.size() + max_overflow(pool))
+        overflow = max_overflow(pool)
+        limit = self.max_slots if overflow < 0 else min(self.max_slots, pool.size() + overflow)
         return max(pool.checkedout(), len(self._holders)) <= limit // 2
 
     @contextmanager
@@ -105,13 +112,14 @@ class PoolShare:
             if not semaphore.acquire(timeout=left):
                 raise self._all_in_use(for_snapshot)
 
-        with ExitStack() as taken:
-            for semaphore in self._needed(self._for_threads, for_snapshot):
+        slots = self._for_threads
+        taken: list[threading.Semaphore] = []
+        try:
+            for semaphore in self._needed(slots, for_snapshot):
                 acquire(semaphore)
-                self._for_threads.count(semaphore, taken)
-                if self._must_give_up(semaphore, self._for_threads):
+                if self._must_give_up(semaphore, slots):
                     acquire(semaphore)
-                taken.callback(semaphore.release)
+                slots.hold(semaphore, taken)
             token = _has_slot.set(True)
             self._holders.append(None)
             try:
@@ -121,6 +129,8 @@ class PoolShare:
             finally:
                 self._holders.pop()
                 _has_slot.reset(token)
+        finally:
+            slots.release(taken)
 
     @asynccontextmanager
     async def async_slot(self, *, for_snapshot: bool = False) -> AsyncIterator[None]:
@@ -128,16 +138,16 @@ class PoolShare:
         if _has_slot.get():
             yield
             return
-        with ExitStack() as taken:
+        slots = self._of_running_loop()
+        taken: list[asyncio.Semaphore] = []
+        try:
             try:
                 async with asyncio.timeout(self._timeout):
-                    slots = self._of_running_loop()
                     for semaphore in self._needed(slots, for_snapshot):
                         await semaphore.acquire()
-                        slots.count(semaphore, taken)
                         if self._must_give_up(semaphore, slots):
                             await semaphore.acquire()
-                        taken.callback(semaphore.release)
+                        slots.hold(semaphore, taken)
             except TimeoutError:
                 raise self._all_in_use(for_snapshot) from None
             token = _has_slot.set(True)
@@ -149,6 +159,8 @@ class PoolShare:
             finally:
                 self._holders.pop()
                 _has_slot.reset(token)
+        finally:
+            slots.release(taken)
 
     def _return_kept(self) -> None:
         for return_all in self.keepers.copy():
