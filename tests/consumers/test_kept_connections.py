@@ -147,18 +147,39 @@ async def test_a_failed_handler_leaves_nothing_on_the_connection(shop, effects):
     assert effects.of("A") == [1, 2, 3, 4, 5]
 
 
-async def test_a_level_that_a_handler_sets_does_not_reach_the_next_one(shop, engine):
+def through_session(session, statement):
+    session.execute(text(statement))
+
+
+def through_driver(session, statement):
+    cursor = session.connection().connection.dbapi_connection.cursor()
+    cursor.execute(statement)
+    cursor.close()
+
+
+@pytest.mark.parametrize("run", [through_session, through_driver])
+async def test_a_level_that_a_handler_sets_does_not_reach_the_next_one(shop, engine, run):
     seen = []
 
     def step(session, number):
         seen.append(sees_later_commits(session.connection(), engine))
         if number == 4:
-            session.execute(text("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ"))
+            run(session, "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
 
     async with shop.consuming(step):
         await shop.handle(5)
     assert shop.reused[3]
     assert seen == [True] * 5
+
+
+async def test_a_handler_that_records_an_event_keeps_its_connection(shop):
+    def step(session, number):
+        # On MariaDB, this statement names innodb_snapshot_isolation.
+        shop.relay.record(session, "orders:A", "reminded", "please; call me", at="1h", name="reminder")
+
+    async with shop.consuming(step):
+        await shop.handle(5)
+    assert shop.reused == [False, False, False, True, True]
 
 
 async def test_the_applications_pool_listeners_run_for_each_event(shop):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from zzol_relay.base.database.connections.statement_effects import Effect, effect_of
+from zzol_relay.base.database.connections.statement_effects import Effect, effect_of, may_set_level
 
 STATEMENTS = {
     Effect.COMMIT: ["COMMIT", " commit ;\n"],
@@ -51,3 +51,22 @@ def test_the_effect_of_text_and_bytes(effect):
     for sql in STATEMENTS[effect]:
         assert effect_of(sql) is effect, sql
         assert effect_of(sql.encode(errors="surrogateescape")) is effect, sql
+
+
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        ("set session transaction isolation level serializable", True),
+        ("/* a */ SET @@tx_isolation = 'SERIALIZABLE'", True),
+        ("SET AUTOCOMMIT = 1", True),
+        ("SELECT 1; CALL\nsave()", True),
+        ("IF 1 THEN EXECUTE prepared; END IF", True),
+        ("SELECT @@transaction_isolation", False),
+        ("INSERT INTO chat VALUES ('; call me')", False),
+        ("SET STATEMENT innodb_snapshot_isolation = OFF FOR UPDATE t SET a = 1;", False),
+        ("SET @tenant = 1", False),
+        ("SAVEPOINT a", False),
+    ],
+)
+def test_which_statements_may_set_the_isolation_level(sql, expected):
+    assert may_set_level(sql) is may_set_level(sql.encode()) is expected

@@ -22,7 +22,7 @@ from zzol_relay.base.database.connections.errors import error_code
 from zzol_relay.base.database.connections.foreign_session import in_autocommit, switch_level
 from zzol_relay.base.database.connections.pools import protect_pool
 from zzol_relay.base.database.sqlalchemy_private import level_of_engine
-from zzol_relay.consumers.sql.kept_connections import is_kept, is_reused
+from zzol_relay.consumers.sql.kept_connections import is_kept, is_reused, watch_level
 
 _LEVEL = "READ COMMITTED"
 _IN_TRANSACTION = 1568
@@ -70,6 +70,7 @@ def _set_level(option_of_engine: str | None, connection: Connection) -> None:
         return
     if option_of_engine is not None or is_kept(connection) or in_autocommit(connection):
         switch_level(connection, _LEVEL)
+        watch_level(connection)
         return
     if _set_for_next_transaction(connection):
         return

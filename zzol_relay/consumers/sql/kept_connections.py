@@ -7,7 +7,8 @@ Each transaction still gets a ``Connection`` of its own, which is closed at the 
 use it any more than if the pool had taken the connection back.
 
 A connection is kept only after a commit, only while the pool has plenty of room (see ``PoolShare.has_room_to_keep``),
-and never if the application has listeners that must run for each checkout.
+and never if the application has listeners that must run for each checkout, or a handler may have changed its isolation
+level.
 """
 
 from __future__ import annotations
@@ -23,12 +24,17 @@ from typing import Any
 from sqlalchemy import Connection, Engine
 from sqlalchemy.pool import Pool, PoolProxiedConnection
 
+from zzol_relay.base.database.connections.before_command import command_hook
 from zzol_relay.base.database.connections.pool_share import PoolShare
+from zzol_relay.base.database.connections.statement_effects import may_set_level
 from zzol_relay.base.database.listeners import has_foreign
+from zzol_relay.base.database.sqlalchemy_private import call_at_checkin
 
 _BUSY_TRANSACTIONS = 10
 _BUSY_GAP_SECONDS = 0.25
 """A consumer is busy after that many transactions in a row, each ending within this time of the previous one."""
+_TRANSACTIONS_AFTER_LEVEL_CHANGE = 100
+"""The additional transactions before the next try, because keeping a connection for only one costs extra statements."""
 _MAX_AGE_SECONDS = 10.0
 """A connection returns to its pool at least this often, so that ``pool_recycle`` and new listeners take effect."""
 
@@ -41,6 +47,18 @@ class StaleConnectionError(Exception):
     """A kept connection failed at its first statement. Nothing has happened, so the caller can start again."""
 
 
+class _LevelWatch:
+    """Reads the driver's commands, so that it also sees those of a handler that bypasses SQLAlchemy."""
+
+    rank = ""
+    may_have_changed = False
+
+    def before_command(self, sql: str | bytes) -> None:
+        # A command without SQL may reset the session, as a ping does if it reconnects.
+        if not sql or may_set_level(sql):
+            self.may_have_changed = True
+
+
 @dataclasses.dataclass(slots=True)
 class _Kept:
     pooled: PoolProxiedConnection
@@ -48,6 +66,7 @@ class _Kept:
     expires_at: float
     used_at: float = 0.0
     """When its last transaction ended, or 0 during the first one."""
+    level: _LevelWatch = dataclasses.field(default_factory=_LevelWatch)
 
 
 class KeptConnections:
@@ -103,7 +122,9 @@ class KeptConnections:
         """Keep a connection whose transaction has committed, or return it to the pool."""
         kept.used_at = time.monotonic()
         with self._lock:
-            if self in _open and kept.used_at < kept.expires_at and self._share.has_room_to_keep(kept.pool):
+            if kept.level.may_have_changed:
+                self._streak = -_TRANSACTIONS_AFTER_LEVEL_CHANGE
+            elif self in _open and kept.used_at < kept.expires_at and self._share.has_room_to_keep(kept.pool):
                 self._idle.append(kept)
                 return
         kept.pooled.close()
@@ -168,6 +189,7 @@ class _Loan:
     def __init__(self, kept: _Kept, keeper: KeptConnections, is_reusable: Callable[[], bool]) -> None:
         self.is_reused = kept.used_at > 0
         self.was_stale = False
+        self.level = kept.level
         self._kept = kept
         self._pooled: Any = kept.pooled
         self._keeper = keeper
@@ -217,6 +239,20 @@ _RETURNED = _Returned()
 def is_kept(connection: Connection) -> bool:
     """Return whether further transactions may follow on this connection before it returns to its pool."""
     return isinstance(connection.connection, _Loan)
+
+
+def watch_level(connection: Connection) -> None:
+    """If the connection is kept, return it to its pool after any transaction that may change its isolation level."""
+    loan = connection.connection
+    if not isinstance(loan, _Loan):
+        return
+    level = loan.level
+    hook = command_hook(connection)
+    if hook is None:
+        level.may_have_changed = True
+        return
+    hook.add(level)
+    call_at_checkin(connection, lambda driver: hook.remove(level))
 
 
 def is_reused(connection: Connection) -> bool:

@@ -58,7 +58,6 @@ class SessionGuard:
         self._interference: type[Exception] | None = None
         """The error that rolls back the transaction, if another handler's work has become mixed up with it."""
         self._has_met_conflict = False
-        self._may_have_set_level = False
         self._keeps_late_connection = False
         self._late_streams = 0
         self._idle_limit: IdleLimit | None = None
@@ -76,7 +75,7 @@ class SessionGuard:
 
     def leaves_connection_reusable(self) -> bool:
         """Return whether another transaction can use the connection without a reset."""
-        return not self._may_have_set_level and not self.gate.has_leftovers
+        return not self.gate.has_leftovers
 
     def retire(self) -> None:
         """Call this once the session is closed."""
@@ -286,7 +285,7 @@ class SessionGuard:
         """Run a statement or a fetch on one of the transaction's connections."""
         gate = self.gate
         if arguments:
-            self._check_statement(arguments[0], connection)
+            refuse_commit(arguments[0], connection.dialect)
         caller = gate.caller()
         is_guest = caller is not gate.owner
         # A guest doesn't wait here: by the time the gate opens again, its connection may be back in the pool.
@@ -325,14 +324,6 @@ class SessionGuard:
             if is_guest:
                 gate.leave(caller)
         return result
-
-    def _check_statement(self, statement: object, connection: Connection) -> None:
-        refuse_commit(statement, connection.dialect)
-        text = statement.text if isinstance(statement, TextClause) else statement
-        if isinstance(text, str):
-            text = text.lower()
-            # A procedure or a prepared statement can set the level too.
-            self._may_have_set_level |= "isolation" in text or "call " in text or "execute " in text
 
     def _prepare_interruption(self, connection: Connection) -> None:
         if connection not in self._interrupters and not connection.closed and not connection.invalidated:

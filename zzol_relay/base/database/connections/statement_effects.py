@@ -45,6 +45,9 @@ _MAY_COMMIT = re.compile(rf"{_PREFIX} (?:{_COMMITTING} | {_POSSIBLY_COMMITTING})
 _WHOLE_STATEMENT = re.compile(
     rb"\s* (?: (?P<COMMIT>COMMIT) | (?P<ROLLBACK>ROLLBACK) | (?P<NONE>RELEASE\s+SAVEPOINT\s+[\w`\"]+) ) [\s;]*", _FLAGS
 )
+_ORDINARY = re.compile(rf"{_PREFIX} (?:SELECT|INSERT|UPDATE|DELETE|REPLACE|WITH) \b".encode(), _FLAGS)
+_MAY_SET_LEVEL = re.compile(rb"ISOLATION | AUTOCOMMIT | \b (?:CALL|EXECUTE) \b", _FLAGS)
+"""A procedure or a prepared statement can set the level too."""
 _SEMICOLON_OR_TEXT = re.compile(
     rf"""; | '[^'\\]*(?:\\.[^'\\]*)*' | "[^"\\]*(?:\\.[^"\\]*)*" | `[^`]*` | {_COMMENT}""".encode(), _FLAGS
 )
@@ -62,10 +65,22 @@ def effect_of(sql: str | bytes) -> Effect:
     if whole := _WHOLE_STATEMENT.fullmatch(text):
         assert whole.lastgroup is not None
         return Effect[whole.lastgroup]
-    starts = [0]
-    if b";" in text:
-        starts += [token.end() for token in _SEMICOLON_OR_TEXT.finditer(text) if token[0] == b";"]
-    for start in starts:
+    for start in _statement_starts(text):
         if _MAY_COMMIT.match(text, start):
             return Effect.MAY_COMMIT
     return Effect.UNKNOWN
+
+
+def may_set_level(sql: str | bytes) -> bool:
+    """Return whether one of the statements may change the session's isolation level or autocommit mode."""
+    text = sql.encode(errors="replace") if isinstance(sql, str) else sql
+    for start in _statement_starts(text):
+        if not _ORDINARY.match(text, start):
+            return _MAY_SET_LEVEL.search(text, start) is not None
+    return False
+
+
+def _statement_starts(text: bytes) -> list[int]:
+    if b";" not in text:
+        return [0]
+    return [0, *(token.end() for token in _SEMICOLON_OR_TEXT.finditer(text) if token[0] == b";")]
