@@ -88,3 +88,16 @@ async def test_a_new_version_forgets_events_only_if_asked(confirmed, relay, reco
     with contextlib.nullcontext() if confirmed == 3 else refusal:
         async with scores(relay, version=3, incomplete_version=confirmed) as projection:
             assert projection["A"] == [3]
+
+
+@pytest.mark.extended
+async def test_resharding_does_not_hide_that_a_new_version_lacks_events(relay, record, redis_client):
+    await record(1)
+    await relay.publish("room:A", "scored", 2)
+    await record(3)
+    redis_client.xtrim(KEY, maxlen=1, approximate=False)
+    await asyncio.to_thread(relay.reshard, "room", 2)
+    await asyncio.to_thread(relay.reshard, "room", 1)
+    with pytest.raises(ConfigurationError, match="incomplete_version=2"):
+        async with scores(relay, version=2):
+            pass

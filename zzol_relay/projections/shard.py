@@ -469,6 +469,9 @@ class ProjectionShard(Generic[S]):
             return None
         if size is not None and size <= 0:
             return None
+        if entry_order(states.position) < entry_order(self._live.check.moved):
+            # Resharding remembers whether the old shards were trimmed, but not how many entries they had lost.
+            size = None
         gap = MissedEntries(self.key, states.position, page.kept_from, size)
         gap.take(self._buffered_entries or ())
         return gap
