@@ -32,7 +32,7 @@ from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.events.event import MAX_TYPE, validate_name
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.redis.entry import Entry
-from zzol_relay.consumers.sessions import Scope, SessionClass
+from zzol_relay.consumers.sessions import ForeignScope, SessionClass
 from zzol_relay.consumers.transactions.sequence_check import GapPolicy, ReplayPolicy
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ class Consumer:
     """None if the application left the choice to the relay. See ``shares``."""
     linger: float = 0.0
     timeout: float | None = None
-    begin: Callable[[Callable[[InboundEvent], object]], AbstractContextManager[Scope]] | None = None
+    begin: Callable[[Callable[[InboundEvent], object]], AbstractContextManager[ForeignScope]] | None = None
     """For another ORM: ``begin(call_handler)`` opens each transaction, and the handler gets None as its session."""
 
     def __post_init__(self) -> None:

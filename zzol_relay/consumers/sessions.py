@@ -71,6 +71,14 @@ class Scope(Protocol):
         ...
 
 
+class ForeignScope(Scope, Protocol):
+    """A transaction that another ORM has opened."""
+
+    def keep_alive(self) -> None:
+        """Restart the server's idle timer if a handler is running. This is called from another thread."""
+        ...
+
+
 class SessionScope:
     """The ``Scope`` implementation for a SQLAlchemy session, whose current transaction is ``transaction``.
 

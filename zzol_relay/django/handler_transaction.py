@@ -9,7 +9,7 @@ import functools
 import time
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
 
 from django import db
@@ -20,10 +20,11 @@ from zzol_relay.base.errors import RelayError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.log import get_logger
 from zzol_relay.consumers.handler_calls import converting_exit_exceptions
-from zzol_relay.consumers.sessions import Scope
+from zzol_relay.consumers.sessions import ForeignScope
 from zzol_relay.consumers.sql.committing_statements import refuse_commit
 from zzol_relay.consumers.transactions.savepoint import HandlerOutcome
 from zzol_relay.django.databases import borrowed
+from zzol_relay.django.idle_limit import limit_idle_time
 from zzol_relay.django.replicas import reading_from_primary
 from zzol_relay.django.threads import close, like_a_request
 from zzol_relay.django.transactions import waits_for_commit
@@ -42,20 +43,24 @@ _LEFT_OPEN = "the handler has left an atomic() block open, perhaps in a generato
 
 
 @contextmanager
-def handler_transaction(alias: str, handler: Callable[[InboundEvent], object]) -> Iterator[Scope]:
+def handler_transaction(alias: str, handler: Callable[[InboundEvent], object]) -> Iterator[ForeignScope]:
     """Open a READ COMMITTED transaction on this thread's connection, and commit it when the block ends."""
     wrapper: Any = connections[alias]
     with like_a_request(keep=alias), reading_from_primary():
         try:
             with ExitStack() as stack:
                 _begin(wrapper, stack)
-                yield _Scope(wrapper, handler)
+                scope = _Scope(wrapper, handler)
+                yield scope
                 # Log on_commit() errors instead of raising them. The events are committed by then, so an error must not
                 # count as a handler failure or skip other events' callbacks.
                 wrapper.run_on_commit = [
                     (savepoints, functools.partial(_call_and_log, callback), False)
                     for savepoints, callback, _ in wrapper.run_on_commit
                 ]
+                if wrapper.run_on_commit and scope.idle_limit is not None:
+                    # Nothing pings the connection during a slow callback, which holds no locks anyway.
+                    wrapper.run_on_commit.insert(0, (set(), scope.idle_limit.lift, False))
         except Exception as error:
             if is_outage(error) or is_denied(error):
                 # Reconnect even if the connection works: its server may now be read-only, or its privileges stale.
@@ -116,11 +121,17 @@ class _Scope:
     def __init__(self, wrapper: Any, handler: Callable[[InboundEvent], object]) -> None:
         self._wrapper = wrapper
         self.connection = borrowed(wrapper)
+        self.idle_limit = limit_idle_time(wrapper, self.connection.dialect)
         self._handler = handler
 
     def call_handler(self, event: InboundEvent) -> object:
-        with self._wrapper.execute_wrapper(self._refuse_commits):
+        pings = nullcontext() if self.idle_limit is None else self.idle_limit.allowing_pings()
+        with self._wrapper.execute_wrapper(self._refuse_commits), pings:
             return self._handler(event)
+
+    def keep_alive(self) -> None:
+        if self.idle_limit is not None:
+            self.idle_limit.keep_alive()
 
     def _refuse_commits(self, execute: Callable[..., Any], statement: Any, *arguments: Any) -> Any:
         refuse_commit(statement, self.connection.dialect)

@@ -175,7 +175,11 @@ class TransactionAdapter:
         call_handler = functools.partial(call_and_wait, handler, None)
         with span, converting_exit_exceptions(), self._consumer.begin(call_handler) as scope, _HidingParameters():
             limit_permanently(scope.connection.connection.dbapi_connection, self._database_timeout)
-            yield scope
+            self._keepalive.pings.add(scope.keep_alive)
+            try:
+                yield scope
+            finally:
+                self._keepalive.pings.discard(scope.keep_alive)
 
     @contextmanager
     def _session_scope(

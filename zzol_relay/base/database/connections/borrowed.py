@@ -27,6 +27,7 @@ class _Borrowed:
     def __init__(self, driver_connection: Any, info: dict[str, Any] | None) -> None:
         self._info = info
         self.dbapi_connection = driver_connection
+        self.driver_connection = driver_connection
         self.cursor = driver_connection.cursor
 
     @property
@@ -36,10 +37,10 @@ class _Borrowed:
         # Cache per server version rather than per connection, because a framework may reconnect for every request.
         return _shared_info(getattr(self.dbapi_connection, "get_server_info", str)())
 
-    def commit(self) -> None:
+    def commit(self, *ignored: object) -> None:
         """Do nothing: the framework that owns the connection manages its transactions and closes it."""
 
-    rollback = close = commit
+    rollback = close = invalidate = commit
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.dbapi_connection, name)

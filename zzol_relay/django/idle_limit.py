@@ -1,0 +1,125 @@
+"""Apply the consumers' idle limit to the Django connection of a handler thread.
+
+Another thread pings that connection while a slow handler runs. To keep a ping from interleaving with the handler's
+statements, the driver's cursors take a lock. The limit is lifted before a statement that can leave results on the
+socket, because a ping would discard them.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from sqlalchemy import Dialect
+
+from zzol_relay.base.database.connections.borrowed import borrow
+from zzol_relay.base.database.connections.limits import ONLY_FOR_HANDLERS
+from zzol_relay.consumers.sql.idle_limit import IdleLimit
+
+_ATTRIBUTE = "_zzol_relay_idle_limit"
+_MAY_HAVE_SEVERAL_RESULTS = re.compile(r"\b(?:CALL|EXECUTE)\b|;\s*\S", re.IGNORECASE)
+
+
+def limit_idle_time(wrapper: Any, dialect: Dialect) -> ThreadIdleLimit | None:
+    """Set the limit on the wrapper's connection. Return None if that isn't safe."""
+    # A custom get_new_connection() may take the connection from a pool that the application's requests share.
+    if getattr(wrapper.get_new_connection, "__module__", None) != "django.db.backends.mysql.base":
+        return None
+    driver = wrapper.connection
+    limit: ThreadIdleLimit = getattr(driver, _ATTRIBUTE, None) or ThreadIdleLimit(driver, dialect)
+    limit.set()
+    return limit
+
+
+class ThreadIdleLimit:
+    """Stays with one driver connection. The limit remains set between transactions, which saves two statements."""
+
+    def __init__(self, driver: Any, dialect: Dialect) -> None:
+        self.lock = threading.RLock()
+        self._driver = driver
+        borrowed = borrow(driver, f"{dialect.name}+{dialect.driver}", info={})
+        self._connection = borrowed.execution_options(**{ONLY_FOR_HANDLERS: True})
+        self._limit: IdleLimit | None = None
+        self._is_in_handler = False
+        vars(driver).update(
+            {_ATTRIBUTE: self},
+            cursor=functools.partial(self._open_cursor, driver.cursor),
+            ping=functools.partial(self._locked, driver.ping),
+            close=functools.partial(self._locked, driver.close),
+        )
+
+    def set(self) -> None:
+        self._limit = IdleLimit(self._connection)
+
+    def lift(self) -> None:
+        with self.lock:
+            if self._limit is not None:
+                self._limit.lift()
+
+    @contextmanager
+    def allowing_pings(self) -> Iterator[None]:
+        self._is_in_handler = True
+        try:
+            yield
+        finally:
+            # Wait for a running ping, because the commit takes no lock.
+            with self.lock:
+                self._is_in_handler = False
+
+    def keep_alive(self) -> None:
+        """Ping the server if a handler is running, but no statement. Call this from another thread."""
+        if self.lock.acquire(blocking=False):
+            try:
+                if self._is_in_handler and self._limit is not None:
+                    self._limit.ping()
+            finally:
+                self.lock.release()
+
+    def before_statement(self, statement: str | bytes) -> None:
+        text = statement if isinstance(statement, str) else statement.decode("latin-1")
+        if self._is_in_handler and _MAY_HAVE_SEVERAL_RESULTS.search(text):
+            self.lift()
+
+    def _open_cursor(self, open_cursor: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        if arguments or keywords:
+            # The application has chosen a cursor class, which may stream its rows.
+            self.lift()
+            return open_cursor(*arguments, **keywords)
+        cursor = open_cursor(_with_lock(self._driver.cursorclass))
+        setattr(cursor, _ATTRIBUTE, self)
+        return cursor
+
+    def _locked(self, operation: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        with self.lock:
+            return operation(*arguments, **keywords)
+
+
+@functools.cache
+def _with_lock(cursor_class: Any) -> Any:
+    """Subclass a driver's cursor. Both drivers implement ``executemany`` with ``execute``."""
+
+    class Cursor(cursor_class):  # type: ignore[misc]
+        _zzol_relay_idle_limit: ThreadIdleLimit
+
+        def execute(self, query: str | bytes, *arguments: Any, **keywords: Any) -> Any:
+            with self._zzol_relay_idle_limit.lock:
+                self._zzol_relay_idle_limit.before_statement(query)
+                return super().execute(query, *arguments, **keywords)
+
+        def callproc(self, *arguments: Any, **keywords: Any) -> Any:
+            self._zzol_relay_idle_limit.lift()
+            return super().callproc(*arguments, **keywords)
+
+        def nextset(self) -> Any:
+            with self._zzol_relay_idle_limit.lock:
+                return super().nextset()
+
+        def close(self) -> None:
+            with self._zzol_relay_idle_limit.lock:
+                super().close()
+
+    return Cursor
