@@ -3,6 +3,7 @@
 # ruff: noqa: F811
 
 import asyncio
+import threading
 import time
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
@@ -14,11 +15,13 @@ from tests.support.consumer_losses import quick, shop  # noqa: F401 - fixtures
 from tests.support.consumers import KEY, entry_ids, group_is_done, inbox, order, pending, wait_until_reading, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
+from tests.support.releases import PREVIOUS, check_out
 from tests.support.waiting import wait_until
 from zzol_relay import RelayError, RetryLater
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.consumers.data_loss import fetcher
+from zzol_relay.consumers.redis.trimming import trim_command
 from zzol_relay.consumers.sql.bookmarks import read_bookmarks
 from zzol_relay.telemetry import ConsumerFailed, ConsumerHandled
 from zzol_relay.testing import run_consumers
@@ -27,6 +30,17 @@ pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("effects", "quick")]
 
 DELETED = f"{KEY}:group:billing:deleted"
 FETCHING = f"{KEY}:group:billing:fetching"
+TALLY = f"{KEY}:group:billing:tally"
+PREVIOUS_CONSUMER = """
+import sys, time
+sys.path.insert(0, sys.argv[3])
+from zzol_relay import Relay, Stream
+streams = [Stream(name="orders", groups=True)]
+relay = Relay(sys.argv[1], streams, redis_url=sys.argv[2], worker=False, heartbeat_interval=0.1)
+relay.consumer("billing", stream="orders")(lambda session, event: None)
+relay.start()
+time.sleep(60)
+"""
 
 
 def postpone(session, event):
@@ -40,6 +54,16 @@ def findings(relay):
 def trim(here, keep=0):
     here.work()
     here.redis.xtrim(KEY, maxlen=keep, approximate=False)
+
+
+def delete(here, *numbers):
+    """Delete the entries whose data is one of these numbers."""
+    here.work()
+    here.redis.xdel(KEY, *(id_ for id_, fields in here.redis.xrange(KEY) if int(fields["data"]) in numbers))
+
+
+def lost(relay):
+    return sum(fact.lost for fact in relay.facts.of(ConsumerHandled))
 
 
 def bookmark(here):
@@ -156,8 +180,8 @@ def test_a_republish_of_earlier_events_leaves_out_none_of_the_later_ones(here, e
     here.worker.republish(until - timedelta(hours=1), until, include_trimmed=True)
     assert len(entry_ids(here.redis)) == 2
     here.consume(declare={"on_replay": "apply"})
-    wait_until(lambda: 1 in effects.of("A"))
-    assert sorted(effects.of("A")) == [0, 1, 2]
+    effects.wait_for(3)
+    assert effects.of("A") == [0, 1, 2]
 
 
 @pytest.mark.extended
@@ -289,10 +313,156 @@ def test_what_the_outbox_lacks_is_a_critical_finding(here, effects, was_read):
     execute(here.engine, "DELETE FROM zzol_outbox_event WHERE sequence = 3")
     new = here.consume()
     effects.wait_for(2)
-    wait_until(lambda: sum(fact.lost for fact in new.facts.of(ConsumerHandled)) == 2)
+    wait_until(lambda: lost(new) == 2)
     (finding,) = findings(new)
     assert (finding.level, finding.problem[:8]) == ("critical", "2 events")
     assert 0 < here.redis.ttl(DELETED) <= 24 * 3600
+
+
+@pytest.mark.parametrize("keep", [0, pytest.param(1, marks=pytest.mark.extended)])
+def test_it_is_also_reported_for_a_group_that_only_the_previous_release_has_read(here, effects, keep):
+    here.redis.delete(TALLY)
+    here.app.publish_sync(order("B", 1))
+    here.record("A", [1, 2])
+    trim(here, keep)
+    new = here.consume()
+    effects.wait_for(3)
+    here.record("A", [3])
+    effects.wait_for(4)
+    assert [finding.problem[:7] for finding in findings(new)] == ["1 event"]
+
+
+@pytest.mark.extended
+def test_it_is_also_reported_for_a_new_group_that_has_not_read_yet(shop, effects):
+    here = shop()
+    here.app.publish_sync(order("B", 1))
+    trim(here)
+    here.app.pauses.pause("consumer", "billing", reason="a test", force=True)
+    relay = here.consume()
+    here.app.publish_sync(order("B", 2))
+    trim(here)
+    here.app.pauses.resume("consumer", "billing")
+    here.record("A", [1])
+    effects.wait_for(1)
+    assert [finding.problem[:7] for finding in findings(relay)] == ["1 event"]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_emptied", [True, False])
+def test_the_relays_own_trimming_causes_no_alarm_if_redis_has_miscounted(here, effects, is_emptied):
+    (handled,) = entry_ids(here.redis)
+    here.redis.delete(TALLY)
+    # Redis 7.0 forgets reads when it loads its append-only file.
+    here.redis.xgroup_setid(KEY, "billing", handled, entries_read=0)
+    if is_emptied:
+        here.redis.execute_command(*trim_command(KEY, 0.001, {}))
+    here.record("A", [1])
+    here.work()
+    here.redis.execute_command(*trim_command(KEY, 0.001, {}))
+    assert handled not in entry_ids(here.redis)
+    new = here.consume()
+    effects.wait_for(2)
+    assert not findings(new)
+
+
+@pytest.mark.parametrize("was_read", [pytest.param(True, marks=pytest.mark.extended), False])
+def test_republished_events_keep_their_place_and_cause_no_alarm(here, effects, was_read):
+    old = here.consume(postpone) if was_read else None
+    here.record("A", [1, 2, 3])
+    if old:
+        wait_until(lambda: len(pending(here.redis)) == 3)
+        old.stop()
+    trim(here, keep=1)
+    here.redis.delete(*here.redis.keys(f"{KEY}:seen:*"))
+    assert here.worker.republish(datetime.now(UTC) - timedelta(hours=1), include_trimmed=True).restored == 3
+    new = here.consume()
+    here.finish()
+    assert not findings(new)
+    assert effects.of("A") == [0, 1, 2, 3]
+
+
+@pytest.mark.extended
+def test_a_takeover_by_the_previous_release_loses_no_fetched_event(
+    here, effects, database_url, redis_server, run_child, tmp_path
+):
+    here.record("A", [1])
+    here.record("B", [1])
+    trim(here)
+    first = here.consume(postpone)
+    wait_until(lambda: here.redis.exists(FETCHING))
+    first.stop()
+    check_out(PREVIOUS, tmp_path)
+    child = run_child(PREVIOUS_CONSUMER, database_url, redis_server.url, str(tmp_path))
+    here.record("B", [2])
+    here.finish()
+    wait_until(lambda: bookmark(here) > entry_order(entry_ids(here.redis)[-1]))
+    child.close()
+    here.redis.delete(f"{KEY}:group:billing:turn", f"{KEY}:group:billing:members")
+
+    new = here.consume()
+    wait_until(lambda: not here.redis.exists(FETCHING))
+    assert effects.of("A") == [0, 1]
+    (letter,) = new.consumer_dead_letters.list()
+    assert (letter.channel, letter.sequence) == ("orders:B", 1)
+
+
+@pytest.mark.parametrize("deleted", [(2, 4), pytest.param((0, 1, 3, 5), marks=pytest.mark.extended)])
+def test_unread_events_that_were_deleted_from_the_middle_are_handled_in_order(here, effects, deleted):
+    here.record("A", [1, 2, 3, 4, 5])
+    delete(here, *deleted)
+    new = here.consume(consumer_capacity=2)
+    here.finish()
+    wait_until(lambda: not here.redis.exists(FETCHING))
+    assert effects.of("A") == [0, 1, 2, 3, 4, 5]
+    assert not findings(new)
+
+
+@pytest.mark.extended
+def test_a_running_consumer_notices_each_deletion(here, effects):
+    def handle(session, event):
+        assert may_handle.acquire(timeout=30)
+        write(session, event)
+
+    may_handle = threading.Semaphore(0)
+    here.record("A", range(1, 30))
+    delete(here, 28)
+    relay = here.consume(handle, consumer_capacity=2)
+    wait_until(lambda: pending(here.redis))
+    delete(here, 26)
+    may_handle.release(100)
+    wait_until(lambda: 29 in effects.of("A"))
+    assert effects.of("A") == list(range(30))
+    assert not findings(relay)
+
+
+@pytest.mark.extended
+def test_a_restart_keeps_a_deleted_event_in_its_place(here, effects):
+    here.record("A", [1, 2, 3, 4])
+    delete(here, 2, 4)
+    old = here.consume(postpone)
+    wait_until(lambda: len(pending(here.redis)) == 2)
+    old.stop()
+    new = here.consume()
+    here.finish()
+    wait_until(lambda: not here.redis.exists(FETCHING))
+    assert effects.of("A") == [0, 1, 2, 3, 4]
+    assert not findings(new)
+
+
+@pytest.mark.extended
+def test_a_direct_event_that_was_deleted_from_the_middle_is_reported_once(here, effects):
+    here.app.publish_sync(order("B", 7))
+    here.record("A", [1, 2])
+    delete(here, 7, 1)
+    first = here.consume()
+    wait_until(lambda: 2 in effects.of("A"))
+    first.stop()
+    trim(here)
+    here.record("A", [3])
+    second = here.consume()
+    wait_until(lambda: 3 in effects.of("A"))
+    assert (lost(first), lost(second)) == (1, 0)
+    assert [finding.problem[:7] for finding in findings(second)] == ["1 event"]
 
 
 @pytest.mark.parametrize("is_acknowledged", [True, False])
@@ -344,6 +514,23 @@ def test_resharding_waits_for_a_stopped_consumer_to_fetch(here, effects):
     here.consume()
     here.app.reshard("orders", 2)
     assert effects.of("A") == [0, 1]
+
+
+@pytest.mark.extended
+def test_a_consumer_that_was_stopped_during_resharding_notices_a_later_trim(here, effects):
+    old = here.consume(heartbeat_interval=0.1)
+    for channel in "BCDEFG":
+        here.record(channel, [1, 2, 3])
+    here.finish()
+    wait_until(lambda: bookmark(here) > entry_order(entry_ids(here.redis)[-1]))
+    old.stop()
+    here.app.reshard("orders", 2)
+    for channel in "BCDEFG":
+        here.record(channel, [4])
+    trim(here)
+    new = here.consume()
+    effects.wait_for(25)
+    assert not findings(new)
 
 
 @pytest.mark.extended

@@ -60,7 +60,7 @@ class GroupCreation:
         bookmarks = await self._thread.run(self._store.bookmarks, group.key)
         if await self._was_lost(has_bookmark=group.name in bookmarks):
             self.refusal = ""
-            if await group.ensure():
+            if await group.ensure(was_lost=True):
                 _log.debug("the consumer group was missing; reading from the beginning", extra=self._log_fields)
                 self._context.observe(GroupRestored(group.name, group.key))
             return True

@@ -39,7 +39,8 @@ from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
 from zzol_relay.consumers.failures.backoffs import Backoffs
 from zzol_relay.consumers.group_creation import GroupCreation
 from zzol_relay.consumers.monitoring.blocked_loop import BlockedLoopMonitor
-from zzol_relay.consumers.redis.group import Group, GroupGone, Received, StreamHead, UnreadEntriesGone
+from zzol_relay.consumers.redis.group import Group, GroupGone, Received, UnreadEntriesGone
+from zzol_relay.consumers.redis.stream_head import StreamHead, Unfinished
 from zzol_relay.consumers.scheduling.batching import Linger
 from zzol_relay.consumers.scheduling.drain import ShardDrain
 from zzol_relay.consumers.scheduling.lanes import lane_of
@@ -117,8 +118,8 @@ class ShardReader:
         self._log_fields = {"consumer": consumer.name, "stream_key": group.key}
         self._loop_monitor = BlockedLoopMonitor(settings.consumer_lease, self._log_fields)
         self._lease_number = 0
-        self._is_renewal_unanswered = False
         """The number of leases that this process has requested."""
+        self._is_renewal_unanswered = False
         self._has_lease = False
         self._resumed_lease = 0
         """The number of the last lease for which the committed offset was checked against the database."""
@@ -257,20 +258,22 @@ class ShardReader:
         if not await self._wait_for_lanes():
             return False
         head = await self.group.head()
-        first = later(self._safeguards.offset(self.group.key), self._creation.horizon)
+        offset = self._safeguards.offset(self.group.key)
+        first = later(offset, self._creation.horizon)
         is_up_to_date = head.is_unbroken and head.missed == 0 and entry_order(first) >= entry_order(head.unread)
         # After a data loss, the group's position is below the offset even if fetched events are unfinished.
-        has_missed_nothing = is_up_to_date and not await self.group.needs_outbox()
-        if not has_missed_nothing and not await self._fetch(first, head):
+        left = await self.group.unfinished()
+        has_missed_nothing = is_up_to_date and left is None
+        if not has_missed_nothing and not await self._fetch(offset, head, left):
             return False
         self._searched_lease = self._lease_number
         await self._fetcher.update_mark()
         self._offset_is_due.set()
         return True
 
-    async def _fetch(self, first: str, head: StreamHead) -> bool:
+    async def _fetch(self, first: str, head: StreamHead, left: Unfinished | None = None) -> bool:
         """Queue the missing entries from ``first`` onward. Return False if the lease ends meanwhile."""
-        async for ids in self._fetcher.search(first, head):
+        async for ids in self._fetcher.search(first, self._creation.horizon, head, left):
             start = 0
             while start < len(ids):
                 if not await self._wait_for_lanes():
@@ -318,12 +321,11 @@ class ShardReader:
                         received = await self.group.read(self._token, self._lease_number, max_entries)
                     if received is None:
                         return
-                    self._add(received)
+                    self._add(await self._fill_holes(received, is_at_end=len(received) < max_entries))
             except UnreadEntriesGone:
                 expects_more = False
                 head = await self.group.head()
-                first = later(head.unread, self._safeguards.offset(self.group.key), self._creation.horizon)
-                if not await self._fetch(first, head):
+                if not await self._fetch(later(head.unread, self._safeguards.offset(self.group.key)), head):
                     return
                 continue
             if received:
@@ -532,11 +534,23 @@ class ShardReader:
             cursor, received = await self.group.claim(
                 cursor, idle, min(_MAX_ENTRIES_PER_READ, self._lanes.buffer.free), is_ours
             )
-            taken += await self._add_taken_over(received)
+            taken += await self._add_taken_over(await self._fill_holes(received, is_at_end=False))
             if cursor == "0-0" or is_spilled(cursor):
                 break
         if taken:
             self._observe(EntriesTakenOver(self._consumer.name, taken))
+
+    async def _fill_holes(self, received: list[Received], *, is_at_end: bool) -> list[Received]:
+        """Queue the events that XDEL removed, each after the ``received`` entries that precede it. Return the rest."""
+        while received or is_at_end:
+            ids = self._fetcher.take_holes(None if is_at_end else received[-1].id, _MAX_ENTRIES_PER_READ)
+            if not ids:
+                break
+            preceding = [one for one in received if entry_order(one.id) <= entry_order(ids[-1])]
+            received = received[len(preceding) :]
+            merged = {one.id: one for one in (*preceding, *await self.group.fetch(ids, more_deliveries=1))}
+            await self._add_taken_over([merged[id_] for id_ in sorted(merged, key=entry_order)])
+        return received
 
     async def _add_taken_over(self, received: list[Received]) -> int:
         """Queue entries that another process may have tried, and return how many were new to the lanes."""

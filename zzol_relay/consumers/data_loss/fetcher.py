@@ -1,12 +1,17 @@
 """Fetch recorded events from the outbox if their entries left Redis before the consumer had handled them.
 
 Entries leave through XTRIM or XDEL, or in a data loss that no repair makes up for. A fetched event keeps the ID of its
-entry, and goes through the lanes like any other, ahead of all newer entries. There are two cases:
+entry, and goes through the lanes like any other, in the order of the IDs. There are two cases:
 
 - The group had read the entry. Its ID is still in the pending list, and only its content is loaded from the outbox.
 - The group hadn't read it. The shard reader calls ``search`` after taking a lease, and whenever Redis refuses to read
   past such entries. They can't be added to the pending list, so this process keeps their IDs and holds the bookmark
-  back. The next lease holder then finds the unfinished ones again, and the cleanup keeps their rows.
+  back. The next lease holder then finds the unfinished ones again, and the cleanup keeps their rows. Their range is
+  also stored in Redis, because release 1.11 moves the bookmark past them.
+
+XDEL can leave a *hole* between entries that Redis still has. Its event is queued only when the reader gets there.
+
+A republish gives an event's row a new entry ID. Such an event is found through its new entry, which names the old one.
 
 Nothing is fetched from before the group's *horizon*, which is where the stream began when the group was created.
 
@@ -20,9 +25,12 @@ from __future__ import annotations
 
 import asyncio
 import bisect
+import contextlib
 import dataclasses
 import heapq
 import time
+import uuid
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 
 from zzol_relay.base.background.thread_pool import ThreadPool
@@ -33,7 +41,8 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.telemetry import ConsumerHandled
 from zzol_relay.consumers.context import ConsumerContext
-from zzol_relay.consumers.redis.group import Group, Received, StreamHead
+from zzol_relay.consumers.redis.group import Group, Received
+from zzol_relay.consumers.redis.stream_head import StreamHead, Unfinished
 from zzol_relay.consumers.sql.missing_events import MissingEvent, MissingEvents
 from zzol_relay.recovery.losses.shard_state import id_after, later
 
@@ -50,6 +59,8 @@ class _Search:
     """The progress of one call to ``search``."""
 
     head: StreamHead
+    skipped: Unfinished | None
+    """Unfinished events that the bookmark has passed. A channel's checkpoint may have passed them too."""
     unread_found: int = 0
     left_to_repair: set[str] = dataclasses.field(default_factory=set)
     """Channels whose remaining events must wait for a predecessor."""
@@ -71,10 +82,17 @@ class OutboxFetcher:
         """The event ID of each unfinished entry that ``search`` has found."""
         self._sorted_ids: list[str] = []
         """The keys of ``_unfinished`` in order, along with some finished ones."""
+        self._searched_to = ""
+        self._holes: deque[str] = deque()
+        """The keys of ``_unfinished`` that are waiting for ``take_holes``, in order."""
+        self._republished: dict[str, bytes] = {}
+        """The republished events in the stream up to ``_scanned_to``, by their previous entry IDs."""
+        self._scanned_to = "0-0"
         self._looked_up: dict[str, bytes] = {}
         """The event IDs of the entries in ``_looked_up_range``, which excludes its end."""
         self._looked_up_range = ("", "")
-        self._is_marked: bool | None = None
+        self._mark: Unfinished | None = None
+        self._knows_mark = False
         self._marking = asyncio.Lock()
 
     @property
@@ -83,7 +101,7 @@ class OutboxFetcher:
 
     @property
     def is_full(self) -> bool:
-        return len(self._unfinished) >= _MAX_EVENTS
+        return len(self._unfinished) - len(self._holes) >= _MAX_EVENTS
 
     def oldest(self) -> str:
         """Return the lowest unfinished ID that ``search`` has found, or '' if there is none."""
@@ -95,9 +113,14 @@ class OutboxFetcher:
         """Forget everything that was found under an earlier lease."""
         self._unfinished = {}
         self._sorted_ids = []
+        self._searched_to = ""
+        self._holes = deque()
+        self._republished = {}
+        self._scanned_to = "0-0"
         self._looked_up = {}
         self._looked_up_range = ("", "")
-        self._is_marked = None
+        self._mark = None
+        self._knows_mark = False
 
     async def finished(self, received: Iterable[Received]) -> None:
         if not self._unfinished:
@@ -108,33 +131,51 @@ class OutboxFetcher:
         await self.update_mark()
 
     async def update_mark(self) -> None:
-        """Tell ``reshard`` and ``run_consumers`` whether any fetched events are unfinished."""
+        """Tell ``reshard``, ``run_consumers`` and the next lease holder which fetched events may be unfinished."""
         async with self._marking:
-            is_fetching = bool(self._unfinished)
-            if self._is_marked != is_fetching:
-                await self._group.set_fetching(is_fetching)
-                self._is_marked = is_fetching
+            mark = Unfinished(self.oldest(), self._searched_to) if self._unfinished else None
+            if mark != self._mark or not self._knows_mark:
+                # If the lease has ended, don't bring back a mark that the next holder has removed.
+                await self._group.set_unfinished(mark, only_replace=self._mark is not None)
+                self._mark = mark
+                self._knows_mark = True
 
-    async def search(self, first: str, head: StreamHead) -> AsyncIterator[list[str]]:
-        """Yield the IDs of the missing entries from ``first`` onward that the consumer needs, in sorted runs."""
-        search = _Search(head)
+    async def search(
+        self, offset: str, horizon: str, head: StreamHead, left: Unfinished | None = None
+    ) -> AsyncIterator[list[str]]:
+        """Find the missing entries from ``offset`` onward that the consumer needs, and those that were ``left``.
+
+        Yield the IDs of those that precede the stream's entries, in sorted runs. The others go to ``take_holes``.
+        """
+        skipped = left if left and left.first and entry_order(left.first) < entry_order(offset) else None
+        first = later(skipped.first if skipped else offset, horizon)
+        search = _Search(head, skipped)
         if head.missed:
             await self._wait_for_markings()
+        may_need_holes = head.deleted_to and (head.missed != 0 or left is not None)
+        end = id_after(head.deleted_to) if may_need_holes else head.missing_below
+        self._searched_to = later(self._searched_to, end)
         while entry_order(first) < entry_order(head.missing_below):
-            rows, first = await self._find(first, head.missing_below, head.now_ms)
-            needed = await self._select_needed(rows, search)
-            if needed:
-                self._unfinished |= needed
-                self._sorted_ids = sorted(self._unfinished, key=entry_order)
-                await self.update_mark()
-                _log.warning(
-                    "entries are missing from Redis; fetching their events from the outbox",
-                    extra={**self._log_fields, "entries": len(needed)},
-                )
-                yield list(needed)
-        if (lost := (head.missed or 0) - search.unread_found) > 0:
+            rows, first = await self._find(first, head.missing_below, head.now_ms, with_republished=bool(head.missed))
+            if needed := await self._add_needed(rows, search):
+                yield needed
+        while entry_order(first) < entry_order(end) and len(self._holes) < _MAX_EVENTS:
+            rows, first = await self._find(first, end, head.now_ms, with_republished=True)
+            needed = await self._add_needed(await self._only_absent(rows), search)
+            self._holes = deque(sorted({*self._holes, *needed}, key=entry_order))
+        # Redis's own count can be too low, so it needs a sign that somebody else has removed entries.
+        is_credible = head.tally is not None or head.has_holes or not head.may_be_own_trim or search.unread_found
+        if is_credible and (lost := (head.missed or 0) - search.unread_found) > 0:
             self._context.observe(ConsumerHandled(self._group.name, applied=0, lost=lost))
-            await self._report([f"{head.lowest} {lost}"], lost)
+            await self._report([f"{later(head.lowest, head.deleted_to)} {lost}"], lost)
+
+    def take_holes(self, last: str | None, count: int) -> list[str]:
+        """Return the next ``count`` holes up to the ID ``last``, or without a limit if that is None."""
+        ids: list[str] = []
+        while self._holes and len(ids) < count and (last is None or entry_order(self._holes[0]) <= entry_order(last)):
+            if (id_ := self._holes.popleft()) in self._unfinished:
+                ids.append(id_)
+        return ids
 
     def ids_between(self, first: str, last: str, count: int) -> list[str]:
         """Return the first ``count`` unfinished IDs that ``search`` has found from ``first`` to ``last``."""
@@ -172,7 +213,8 @@ class OutboxFetcher:
         if not first <= entry_order(entry_id) < end:
             head = await self._group.head()
             await self._wait_for_markings()
-            rows, until = await self._find(entry_id, later(head.lowest, id_after(highest_needed)), head.now_ms)
+            below = later(head.lowest, id_after(highest_needed))
+            rows, until = await self._find(entry_id, below, head.now_ms, with_republished=True)
             found: dict[str, bytes] = {}
             for some in batched(rows, _ROWS_PER_QUERY):
                 found |= {id_: event.event_id for id_, event in await self._describe(some)}
@@ -189,7 +231,9 @@ class OutboxFetcher:
             self._report_alive()
             await asyncio.sleep(_POLL_SECONDS)
 
-    async def _find(self, first: str, end: str, now_ms: int) -> tuple[list[tuple[str, int]], str]:
+    async def _find(
+        self, first: str, end: str, now_ms: int, *, with_republished: bool
+    ) -> tuple[list[tuple[str, int]], str]:
         """Return the lowest (entry ID, row ID) pairs from ``first`` to before ``end``, and the ID where they end."""
         pages = self._events.rows.find(self._group.key, id_before(first), end, now_ms)
         rows: list[tuple[str, int]] = []
@@ -198,15 +242,54 @@ class OutboxFetcher:
             rows += page.items()
             if len(rows) > 2 * _MAX_EVENTS:
                 rows = heapq.nsmallest(_MAX_EVENTS, rows, key=_order_of)
-        rows.sort(key=_order_of)
+        if with_republished:
+            # Look for these last, because a republish adds the new entry before it changes the row.
+            rows += await self._find_republished(first, end)
+        rows = sorted(set(rows), key=_order_of)
         if len(rows) < _MAX_EVENTS:
             return rows, end
         return rows[:_MAX_EVENTS], id_after(rows[_MAX_EVENTS - 1][0])
+
+    async def _find_republished(self, first: str, end: str) -> list[tuple[str, int]]:
+        async for last, page in self._group.republished(id_after(self._scanned_to)):
+            self._report_alive()
+            self._scanned_to = last
+            for previous, event_id in page.items():
+                if len(self._republished) < _MAX_EVENTS:
+                    with contextlib.suppress(ValueError):
+                        self._republished[previous] = uuid.UUID(event_id).bytes
+        wanted = (id_ for id_ in self._republished if entry_order(first) <= entry_order(id_) < entry_order(end))
+        rows = []
+        for ids in batched(list(wanted), _ROWS_PER_QUERY):
+            events = {id_: self._republished[id_] for id_ in ids}
+            row_ids = await self._thread.run(self._events.row_ids, list(events.values()))
+            rows += [(id_, row_ids[event_id]) for id_, event_id in events.items() if event_id in row_ids]
+        return rows
+
+    async def _only_absent(self, rows: Sequence[tuple[str, int]]) -> list[tuple[str, int]]:
+        absent: set[str] = set()
+        for some in batched(rows, _ROWS_PER_QUERY):
+            absent.update(await self._group.absent([entry_id for entry_id, _ in some]))
+            self._report_alive()
+        return [row for row in rows if row[0] in absent]
 
     async def _describe(self, rows: Sequence[tuple[str, int]]) -> list[tuple[str, MissingEvent]]:
         events = await self._thread.run(self._events.describe, [row_id for _, row_id in rows])
         self._report_alive()
         return [(entry_id, events[row_id]) for entry_id, row_id in rows if row_id in events]
+
+    async def _add_needed(self, rows: Sequence[tuple[str, int]], search: _Search) -> list[str]:
+        """Keep the events that the consumer needs as unfinished, and return their entry IDs."""
+        needed = await self._select_needed(rows, search)
+        if needed:
+            self._unfinished |= needed
+            self._sorted_ids = sorted(self._unfinished, key=entry_order)
+            await self.update_mark()
+            _log.warning(
+                "entries are missing from Redis; fetching their events from the outbox",
+                extra={**self._log_fields, "entries": len(needed)},
+            )
+        return list(needed)
 
     async def _select_needed(self, rows: Sequence[tuple[str, int]], search: _Search) -> dict[str, bytes]:
         row_ids = {row_id for _, row_id in rows}
@@ -215,15 +298,17 @@ class OutboxFetcher:
             for entry_id, event in await self._describe(some):
                 is_unread = entry_order(entry_id) >= entry_order(search.head.unread)
                 # An ignored event has no inbox row, and must stay ignored if the consumer has since added its type.
-                is_done = event.is_handled or (event.is_passed and not is_unread)
+                was_skipped = search.skipped is not None and search.skipped.covers(entry_id)
+                is_done = event.is_handled or (event.is_passed and not is_unread and not was_skipped)
                 if not is_done:
                     before = event.predecessor
-                    if before and before.row_id not in row_ids and _is_on_its_way(before.entry_id, search.head):
+                    if before and before.row_id not in row_ids and _comes_later(before.entry_id, entry_id, search.head):
                         search.left_to_repair.add(event.channel)
                     if event.channel in search.left_to_repair:
                         continue
                     needed[entry_id] = event.event_id
-                search.unread_found += is_unread
+                # A hole that was found earlier is in the tally, so it doesn't count as missed again.
+                search.unread_found += is_unread and entry_id not in self._unfinished
         return needed
 
     async def _report(self, records: Sequence[str], count: int) -> None:
@@ -239,8 +324,9 @@ class OutboxFetcher:
             )
 
 
-def _is_on_its_way(entry_id: str | None, head: StreamHead) -> bool:
-    return entry_id is None or entry_order(entry_id) >= entry_order(head.missing_below)
+def _comes_later(predecessor: str | None, missing: str, head: StreamHead) -> bool:
+    """Return whether an entry's predecessor is unsent, or in the stream behind the ``missing`` entry's place."""
+    return predecessor is None or entry_order(predecessor) >= entry_order(later(missing, head.missing_below))
 
 
 def _order_of(row: tuple[str, int]) -> tuple[int, int]:

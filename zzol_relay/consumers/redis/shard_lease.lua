@@ -14,21 +14,19 @@
 --         create, read, head, settle, oldest: the group's tally (see below)
 -- ARGV  1 action  2 member token  3 lease number, counted by the member  4 onward: the action's arguments
 --
--- create(group, start ID, [time in ms])
+-- create(group, start ID, time in ms or '', 1 if Redis has lost the group)
 --   Create the group, positioned after that ID. Return the ID, or nil if the group exists. If a time is given, the ID $
 --   means the end of the stream just before that time.
 -- take(lease in ms, shard number, database connectivity)
 --   Request a new lease. Return {ours, due, generation}.
 -- keep(lease in ms, shard number, database connectivity, generation)
 --   Renew this lease. Return {ours, due, generation}.
--- read(group, member name, count, generation)
+-- read(group, member name, count, generation, the deletions that the member has settled)
 --   Return {1, new entries}, or {0} if the lease has ended. Return {2} and read nothing if unread entries may have been
---   removed from the stream, until the member has called settle.
+--   removed from the stream, until the member has called settle. Deletions are written as "DELETED_TO REMOVED".
 -- head(group)
---   Return {the stream's lowest ID, or its next if it is empty; 1 if it is empty; the number of removed entries; the
---   group's first unread ID; how many unread entries were removed, or -1 if that is unknown; 1 if the tally is from this
---   generation; the server time in ms}.
--- settle(group, generation, lowest ID, number of removed entries)
+--   Return a JSON object that compares the stream with the group's position (see StreamHead).
+-- settle(group, generation, first unread ID, new tally)
 --   Note that the member has dealt with the removed entries that head reported.
 -- ack(group, generation, watermark, watermark TTL in ms, IDs...)
 --   Acknowledge the entries and store the watermark, unless the generation has changed.
@@ -55,8 +53,9 @@
 -- The generation changes when Redis is flushed, restarted or replaced. This invalidates the lease, even if a restored
 -- copy of the data still contains it. An entry ID from another generation may be missing or refer to a different event.
 --
--- The tally counts the stream's entries before the group's first unread ID. It is valid only while the group is at the
--- position stored with it. Redis's own "entries-read" can't replace it, because it is wrong after a restart or a trim.
+-- The tally counts the stream's entries before the group's first unread ID, and the settled deletions after that ID. It
+-- is valid only while the group is at the position stored with it. Redis's own "entries-read" is merely a fallback,
+-- because it can be too low after a restart or a trim.
 
 -- include entry_ids.lua
 -- include formats.lua
@@ -87,16 +86,6 @@ local function end_before(ms)
     return last
   end
   return string.format('%.0f-999999', ms - 1)
-end
-
-if action == 'create' then
-  local start = ARGV[5] == '$' and end_before(tonumber(ARGV[6])) or ARGV[5]
-  local reply = redis.pcall('XGROUP', 'CREATE', KEYS[1], ARGV[4], start, 'MKSTREAM')
-  if reply.err then
-    return not reply.err:find('BUSYGROUP') and reply
-  end
-  redis.call('DEL', KEYS[6])
-  return start
 end
 
 local about, birth = redis.pcall('INFO', 'server'), redis.pcall('HGET', KEYS[4], 'birth')
@@ -132,7 +121,7 @@ local function last_read(name)
   for _, group in ipairs(redis.pcall('XINFO', 'GROUPS', KEYS[1])) do
     local info = by_name(group)
     if info['name'] == name then
-      return info['last-delivered-id']
+      return info['last-delivered-id'], info['entries-read']
     end
   end
 end
@@ -144,7 +133,8 @@ end
 
 local function read_head(name)
   local info = by_name(redis.pcall('XINFO', 'STREAM', KEYS[1]))
-  local head = {position = last_read(name), last = info['last-generated-id'] or '0-0', added = info['entries-added'] or 0}
+  local head = {last = info['last-generated-id'] or '0-0', added = info['entries-added'] or 0}
+  head.position, head.entries_read = last_read(name)
   head.is_empty = not info['first-entry']
   head.lowest = head.is_empty and id_after(head.last) or info['first-entry'][1]
   head.removed = head.added - (info['length'] or 0)
@@ -155,10 +145,10 @@ local function read_head(name)
   else
     head.unread = id_after(head.position or '0-0')
   end
-  head.missed = 0
-  if head.removed > 0 and below(head.unread, head.lowest) then
-    head.missed = head.count and math.max(0, head.removed - head.count) or -1
-  end
+  head.may_have_missed = head.removed > (head.count or 0) and below(head.unread, head.lowest)
+  local deleted_to = info['max-deleted-entry-id'] or '0-0'
+  head.deleted_to = below(deleted_to, head.lowest) and '' or deleted_to
+  head.has_holes = head.deleted_to ~= '' and not below(deleted_to, head.unread)
   return head
 end
 
@@ -169,10 +159,41 @@ local function store_tally(head, position, count, unread)
   end
 end
 
+if action == 'create' then
+  local start = ARGV[5] == '$' and end_before(tonumber(ARGV[6])) or ARGV[5]
+  local reply = redis.pcall('XGROUP', 'CREATE', KEYS[1], ARGV[4], start, 'MKSTREAM')
+  if reply.err then
+    return not reply.err:find('BUSYGROUP') and reply
+  end
+  redis.call('DEL', KEYS[6])
+  local head, is_new = read_head(ARGV[4]), ARGV[7] ~= '1'
+  if is_new and not below(head.position, head.last) then
+    store_tally(head, head.position, head.added, head.unread)
+  elseif is_new and below(head.position, head.lowest) then
+    store_tally(head, head.position, head.removed, head.lowest)
+  end
+  return start
+end
+
 if action == 'head' then
   local head, now = read_head(ARGV[4]), redis.call('TIME')
-  local now_ms = now[1] * 1000 + math.floor(now[2] / 1000)
-  return {head.lowest, head.is_empty and 1 or 0, head.removed, head.unread, head.missed, head.is_current and 1 or 0, now_ms}
+  local trimmed_to = redis.pcall('HGET', KEYS[4], 'trimmed_to')
+  return cjson.encode({
+    lowest = head.lowest,
+    last = head.last,
+    is_empty = head.is_empty,
+    added = head.added,
+    removed = head.removed,
+    deleted_to = head.deleted_to,
+    unread = head.unread,
+    tally = head.count,
+    entries_read = head.entries_read or nil,
+    may_have_missed = head.may_have_missed or head.has_holes,
+    has_holes = head.has_holes,
+    may_be_own_trim = not head.is_empty and (trimmed_to == head.lowest or trimmed_to == head.unread),
+    is_unbroken = head.is_current or false,
+    now_ms = now[1] * 1000 + math.floor(now[2] / 1000),
+  })
 end
 
 if action == 'settle' then
@@ -193,7 +214,7 @@ if action == 'oldest' or action == 'again' then
     return {pending[2] or read_head(ARGV[4]).unread, now[1] * 1000 + math.floor(now[2] / 1000)}
   end
   local ids = {}
-  for i, entry in ipairs(redis.call('XRANGE', KEYS[1], ARGV[6], last_read(ARGV[4]), 'COUNT', ARGV[7])) do
+  for i, entry in ipairs(redis.call('XRANGE', KEYS[1], ARGV[6], (last_read(ARGV[4])), 'COUNT', ARGV[7])) do
     ids[i] = entry[1]
     -- XGROUP SETID would need an extra ACL permission, and would deliver these entries after those already pending.
     redis.call('XCLAIM', KEYS[1], ARGV[4], ARGV[5], 0, entry[1], 'RETRYCOUNT', 0, 'FORCE', 'JUSTID')
@@ -206,7 +227,8 @@ if action == 'read' then
     return {0}
   end
   local head = read_head(ARGV[4])
-  if head.position and head.missed ~= 0 then
+  local has_new_holes = head.has_holes and ARGV[8] ~= string.format('%s %.0f', head.deleted_to, head.removed)
+  if head.position and (head.may_have_missed or has_new_holes) then
     return {2}
   end
   local reply = redis.call('XREADGROUP', 'GROUP', ARGV[4], ARGV[5], 'COUNT', ARGV[6], 'STREAMS', KEYS[1], '>')

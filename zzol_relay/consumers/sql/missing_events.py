@@ -56,6 +56,11 @@ class MissingEvents:
         unsent = select(c.id).where(c.status.in_(_UNSENT), c.stream_key == key, c.created_at <= recorded_by)
         return bool(self._db.read("fetch", unsent.limit(1)))
 
+    def row_ids(self, event_ids: Collection[bytes]) -> dict[bytes, int]:
+        c = self._t.c
+        rows = self._db.read("fetch", select(c.event_id, c.id).where(c.event_id.in_(event_ids)))
+        return {bytes(event_id): row_id for event_id, row_id in rows}
+
     def describe(self, row_ids: Collection[int]) -> dict[int, MissingEvent]:
         c = self._t.c
         before = self._t.alias("previous")

@@ -65,7 +65,10 @@ if not below(moved, about('last-generated-id')) then
 end
 for i = 4, #ARGV do
   -- Use pcall because the group may already exist if the stream was kept.
-  redis.pcall('XGROUP', 'CREATE', KEYS[1], ARGV[i], moved, 'ENTRIESREAD', count)
+  if not redis.pcall('XGROUP', 'CREATE', KEYS[1], ARGV[i], moved, 'ENTRIESREAD', count).err then
+    -- The group's tally (see shard_lease.lua) counts the replaced stream's entries, possibly at this very position.
+    redis.call('DEL', KEYS[1] .. ':group:' .. ARGV[i] .. ':tally')
+  end
 end
 for _, entry in ipairs(late) do
   redis.call('XADD', KEYS[1], '*', unpack(entry[2]))
