@@ -150,14 +150,15 @@ def test_deleted_entries_are_reported(samples, engine, make_relay, redis_client)
     wait_until(lambda: "deleted:billing" in [finding.name for finding in relay.diagnose()])
 
 
-def test_a_group_continues_from_its_tally_and_horizon(samples, database, engine, make_relay, redis_client):
+@pytest.mark.parametrize("fetching", ["", "1700000000000-1 1700000000000-6"])
+def test_a_group_continues_from_its_tally_and_horizon(samples, database, engine, make_relay, redis_client, fetching):
     """Redis has removed five entries, and the group had passed two of them."""
     for number in range(1, 6):
         redis_client.xadd(KEY, {"data": "1"}, id=f"1700000000000-{number}")
     redis_client.xgroup_create(KEY, "billing", "1700000000000-2")
     redis_client.xtrim(KEY, maxlen=0, approximate=False)
     redis_client.set(f"{KEY}:group:billing:tally", "1700000000000-2 2 1700000000000-3 earlier")
-    redis_client.set(f"{KEY}:group:billing:fetching", "")
+    redis_client.set(f"{KEY}:group:billing:fetching", fetching)
     redis_client.hset(f"{KEY}:group:billing:deliveries", "1700000000000-3", 1)
     redis_client.zadd(DELETED[0], {"1690000000000-0 10": 1690000000000})
     execute(

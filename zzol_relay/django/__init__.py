@@ -11,7 +11,7 @@ To read the code, begin with ``events``. Throughout this package, a ``wrapper`` 
   converts Django values to JSON.
 - Setup: ``relays`` manages this process's relays, and ``config`` and ``databases`` read Django's settings. ``apps`` and
   ``models`` connect Django's signals.
-- Consumers: ``consumers`` declares handlers, which run inside a ``handler_transaction``.
+- Consumers: ``consumers`` declares handlers, which run inside a ``handler_transaction`` with an ``idle_limit``.
 - Hub: ``asgi`` serves the hub, and authenticates clients with ``handshakes``, ``hub_users``, ``sessions`` and
   ``logins``. ``blocks`` bans users.
 - Connections: ``threads`` cleans up connections on consumer and hub threads. ``replicas`` handles routers that send
