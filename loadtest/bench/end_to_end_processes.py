@@ -225,7 +225,8 @@ def consumer(
         **settings,
     )
 
-    @relay.consumer("results", stream=STREAM.name, linger=linger)
+    # The default retry delays would outlast the short retention period.
+    @relay.consumer("results", stream=STREAM.name, linger=linger, max_attempts=2)
     def save(session: Session, event: InboundEvent) -> None:
         handler.save(session, event.key, event.data)
 

@@ -228,7 +228,7 @@ async def play(player):
         except RefusedError:
             pass
 """
-    answer = await play(file)
+    answer = await play(file, "--threshold errors<90%")
     assert (answer.code, "turns ended in an internal error" in answer.err) == (code, bool(code)), answer.err
 
 
