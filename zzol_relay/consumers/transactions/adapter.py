@@ -131,18 +131,18 @@ class TransactionAdapter:
 
     @contextmanager
     def begin(
-        self, span: HandlerSpan, handler: Handler | None = None, *, is_live: bool = False, checks_sharing: bool = False
+        self, span: HandlerSpan, handler: Handler | None = None, *, may_keep: bool = False, checks_sharing: bool = False
     ) -> Iterator[Transaction[HandlerCalls]]:
         """Open a transaction for handlers. Commit at the end of the block, or roll back on an exception.
 
-        If ``handler`` is given, the transaction calls it instead of the consumer's handler. With ``is_live``, it may
+        If ``handler`` is given, the transaction calls it instead of the consumer's handler. With ``may_keep``, it may
         use a kept connection, and the caller must start again after a ``StaleConnectionError``. ``checks_sharing``
         makes ``HandlerCalls.allows_sharing`` meaningful even if the consumer doesn't share transactions.
         """
         shares = self.shares
         handler = handler or self._consumer.handler
         if self._consumer.begin is None:
-            kept = self._kept if is_live else None
+            kept = self._kept if may_keep else None
             opened = self._session_scope(span, handler, kept, checks_sharing=shares or checks_sharing)
         else:
             opened = self._foreign_scope(span, handler)
