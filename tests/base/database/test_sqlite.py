@@ -1,12 +1,18 @@
 """SQLite stands in for first steps: the same promises in one process, tried briefly."""
 
+import sqlite3
+import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
+from sqlalchemy import event
 from sqlalchemy.orm import Session
 
-from tests.support.outbox import STREAMS, execute, record, room_event
+from tests.support.consumers import FAST, ORDERS, add_numbers
+from tests.support.outbox import STREAMS, column, execute, record, room_event
 from tests.support.streams import check_order, entries, entries_in_order, statuses, values
+from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import ConfigurationError, Relay, SequenceError
 
 
@@ -66,3 +72,39 @@ def test_the_fallback_recovery_and_cleanup(sqlite_engine, make_relay, redis_clie
 def test_databases_that_cannot_hold_an_outbox_are_refused(url):
     with pytest.raises(ConfigurationError):
         Relay(url, STREAMS)
+
+
+def test_the_first_connection_waits_for_a_writer(sqlite_engine, make_relay):
+    """SQLite doesn't wait for the lock that it needs to switch to WAL."""
+    relay = make_relay(sqlite_engine, STREAMS, start=False)
+    with closing(sqlite3.connect(sqlite_engine.url.database)) as writer:
+        writer.execute("BEGIN IMMEDIATE")
+        event.listen(relay._process.database.engine, "connect", lambda *_: writer.commit(), once=True)
+        assert relay.recover() == 0
+    relay.recover()
+    assert column(sqlite_engine, "PRAGMA journal_mode") == ["wal"]
+
+
+@pytest.mark.extended
+def test_a_handler_that_outlasts_the_stop_leaves_no_connection_open(sqlite_engine, make_relay, redis_client):
+    relay = make_relay(str(sqlite_engine.url), [ORDERS], start=False, **FAST | {"shutdown_timeout": 1})
+    has_stopped = threading.Event()
+    connections = []
+
+    @relay.consumer("billing", stream="orders")
+    def handle(session, event):
+        connections.append(session.connection().connection.dbapi_connection)
+        has_stopped.wait(MAX_WAIT)
+
+    def is_closed():
+        try:
+            connections[0].cursor()
+        except sqlite3.ProgrammingError:
+            return True
+        return False
+
+    add_numbers(redis_client, "A", [1])
+    with relay:
+        wait_until(lambda: connections)
+    has_stopped.set()
+    wait_until(is_closed, timeout=5)

@@ -450,7 +450,12 @@ def _sqlite_engine(url: URL) -> Engine:
     )
 
     def prepare(connection: Any, entry: Any) -> None:
-        connection.execute("PRAGMA journal_mode=WAL")
+        try:
+            connection.execute("PRAGMA journal_mode=WAL")
+        except connection.OperationalError as error:
+            # The switch doesn't wait for another writer. It isn't urgent, so leave it to the next connection.
+            if not error.sqlite_errorname.startswith("SQLITE_BUSY"):
+                raise
         connection.execute("PRAGMA synchronous=NORMAL")
         for name, function in SQLITE_FUNCTIONS.items():
             connection.create_function(name, -1, function)
