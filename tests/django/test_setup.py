@@ -243,7 +243,7 @@ def test_the_relay_waits_for_an_old_process_and_then_works(project, database, en
 
 @pytest.mark.parametrize("test_name", [None, "chosen"])
 def test_testserver_has_its_own_keys_and_tables(test_name, configure, monkeypatch):
-    """It makes a test database for one alias, without the environment of tests. The other outbox stays the real one."""
+    """It makes a test database for one alias, without the environment of tests."""
     names = {"default": "shop", "billing": "test_billing"}
     databases = {alias: database_entry(f"mysql+pymysql://nobody@/{name}") for alias, name in names.items()}
     databases["default"]["TEST"] = {"NAME": test_name}
@@ -252,9 +252,23 @@ def test_testserver_has_its_own_keys_and_tables(test_name, configure, monkeypatc
     apps.get_app_config("zzol_relay").ready()
     assert configs()["default"].settings.key_prefix == "zzol"
     connections.settings["default"]["NAME"] = connection.creation._get_test_db_name()
-    tested, real = configs().values()
+    tested, other = configs().values()
     assert (tested.settings.key_prefix[:5], tested.settings.schema, tested.autostart) == ("test-", None, True)
-    assert real.settings.key_prefix == "billing"
+    assert other.settings.key_prefix.startswith("test-")
+
+
+def test_testserver_leaves_the_real_outbox_of_another_database_alone(configure, sqlite_engine, monkeypatch):
+    databases = {"default": dict(FILE), "billing": FILE | {"NAME": sqlite_engine.url.database}}
+    configure(databases, {"database": "billing"})
+    monkeypatch.setattr("zzol_relay.django.config._real_names", {})
+    apps.get_app_config("zzol_relay").ready()
+    connections.settings["default"]["NAME"] = f"test_{FILE['NAME']}"
+    with pytest.raises(ConfigurationError, match="not a test database"), transaction.atomic(using="billing"):
+        record("room:A", "paid")
+    with pytest.raises(ConfigurationError, match="not a test database"):
+        engine_of("billing").connect()
+    request_started.send(None)
+    assert column(sqlite_engine, "SELECT name FROM zzol_relay_instance") == []
 
 
 def test_parallel_tests_have_their_own_keys_in_redis(configure, monkeypatch):

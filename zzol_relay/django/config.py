@@ -131,10 +131,7 @@ def _configs(testing: bool, *database_names: object) -> dict[str, Config]:
         except ConfigurationError as error:
             raise ConfigurationError(f"{SETTING}: {error}") from None
         found[config.database] = config
-    return {
-        alias: _for_tests(config) if testing or _uses_test_database(alias) else config
-        for alias, config in found.items()
-    }
+    return {alias: _for_tests(config) if testing or _has_test_database() else config for alias, config in found.items()}
 
 
 def _config(values: dict[str, Any], testing: bool) -> Config:
@@ -204,6 +201,18 @@ def _refuse_sharing(config: Config, others: Iterable[Config]) -> None:
                 f"the outboxes in {other.database!r} and {config.database!r} would share their keys in Redis;"
                 ' give one of them another "key_prefix"'
             )
+
+
+def is_real_beside_test_database(alias: str) -> bool:
+    """Return whether this alias is still a real database in a test server, which switches only ``default``."""
+    if in_tests() or not _has_test_database():
+        return False
+    values = connections.settings[alias]
+    return not _uses_test_database(alias) and values["NAME"] != values["TEST"]["NAME"]
+
+
+def _has_test_database() -> bool:
+    return any(map(_uses_test_database, connections.settings))
 
 
 def _uses_test_database(alias: str) -> bool:

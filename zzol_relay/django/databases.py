@@ -17,6 +17,7 @@ from sqlalchemy.pool import ConnectionPoolEntry, NullPool
 from zzol_relay.base.database.connections.borrowed import borrow
 from zzol_relay.base.database.connections.connection import LOGIN_ADVICE
 from zzol_relay.base.errors import ConfigurationError
+from zzol_relay.django.config import is_real_beside_test_database
 from zzol_relay.django.private import in_tests
 
 _DRIVERS = {"MySQLdb": "mysqldb", "pymysql": "pymysql"}
@@ -29,6 +30,7 @@ def engine_of(alias: str) -> Engine:
     engine = _new_engine(alias)
 
     def refuse_in_tests(*arguments: Any) -> None:
+        refuse_in_test_server(alias)
         if is_real_database_in_tests(alias):
             raise ConfigurationError(
                 f"the database {alias!r} is not a test database, so this test would change your real outbox. Use a"
@@ -40,13 +42,22 @@ def engine_of(alias: str) -> Engine:
     return engine
 
 
+def refuse_in_test_server(alias: str) -> None:
+    """Raise ``ConfigurationError`` if this is a real database in a test server, where Django doesn't block it."""
+    if is_real_beside_test_database(alias):
+        raise ConfigurationError(
+            f"the database {alias!r} is not a test database, so this test server would change your real outbox. Point"
+            f' DATABASES["{alias}"] to a database for tests, and repeat its name there as "TEST": {{"NAME": ...}}'
+        )
+
+
 def is_real_database_in_tests(alias: str) -> bool:
     """Return whether tests are running but this alias still points to a real database.
 
     Django blocks its own connections in that case, but not the relay's.
     """
     if not in_tests():
-        return False
+        return is_real_beside_test_database(alias)
     name = Path(str(connections.settings[alias]["NAME"])).stem
     # Accept any alias's test database, which a mirror may use, and the numeric suffix that parallel tests add.
     chosen = (each["TEST"]["NAME"] for each in connections.settings.values())

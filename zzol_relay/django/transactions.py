@@ -24,7 +24,7 @@ from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.errors import RecordingError, SchemaError
 from zzol_relay.base.interruptions import is_interruption
-from zzol_relay.django.databases import borrowed, django_error
+from zzol_relay.django.databases import borrowed, django_error, refuse_in_test_server
 from zzol_relay.django.private import in_tests, is_from_test_case
 from zzol_relay.django.relays import running_relay
 from zzol_relay.outbox.recorder import Recorder
@@ -62,6 +62,7 @@ def _not_migrated(alias: str) -> SchemaError:
 
 def join_transaction(wrapper: Any, recorder: Recorder) -> OpenTransaction:
     """Return the recorder's state for this connection's open transaction, joining the transaction if necessary."""
+    refuse_in_test_server(wrapper.alias)
     return _tracker_for(wrapper).join(recorder)
 
 
