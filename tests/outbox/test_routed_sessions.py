@@ -15,6 +15,8 @@ from zzol_relay import RecordingError
 
 pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("relay_tables"), pytest.mark.main_path]
 
+WARNING = "several connections"
+
 
 class Base(DeclarativeBase):
     pass
@@ -89,16 +91,17 @@ def test_an_event_alone_on_its_connection_is_refused_and_nothing_is_saved(relay,
     assert [count(engine, table) for table in ("shop_order", "zzol_outbox_event", "zzol_outbox_scheduled")] == [0, 0, 0]
 
 
-def test_writes_on_both_connections_are_refused_too(relay, engine, session):
-    session.add_all([Order(id=1), Room(id=1)])
-    relay.record(session, "room:A", "t")
-    with pytest.raises(RecordingError, match="another connection"):
+def test_writes_on_both_connections_are_saved_with_one_warning(relay, engine, session, redis_client, caplog):
+    for number in (1, 2):
+        session.add(Order(id=number))
+        relay.record(session, "room:A", "t", number)
+        session.add(Room(id=number))
         session.commit()
-    session.close()
-    assert [count(engine, table) for table in ("shop_order", "shop_room", "zzol_outbox_event")] == [0, 0, 0]
+    assert (count(engine, "shop_order"), values(redis_client)) == (2, [1, 2])
+    assert caplog.text.count(WARNING) == 1
 
 
-def test_what_is_safe_is_not_refused(relay, session, redis_client):
+def test_what_is_safe_is_neither_refused_nor_warned_of(relay, session, redis_client, caplog):
     session.add(Order(id=1))
     session.commit()
 
@@ -119,19 +122,17 @@ def test_what_is_safe_is_not_refused(relay, session, redis_client):
         raise ValueError
     session.commit()
     assert values(redis_client) == ["after a read", "after an undone write"]
+    assert WARNING not in caplog.text
 
 
-def test_a_session_that_was_given_a_connection_is_refused_too(relay, engine, make_engine):
-    def save():
-        with relay.begin(engine) as connection:
-            connection.execute(insert(Room).values(id=1))
-            with RoutingSession(connection, info={"orders": make_engine(engine.url)}) as session, session.begin():
-                session.add(Order(id=1))
-                relay.record(session, "room:A", "t", 1)
-
-    with pytest.raises(RecordingError, match="another connection"):
-        save()
-    assert [count(engine, table) for table in ("shop_order", "shop_room", "zzol_outbox_event")] == [0, 0, 0]
+def test_a_connection_that_was_given_to_the_session_may_have_written_before(relay, engine, make_engine, redis_client):
+    with relay.begin(engine) as connection:
+        connection.execute(insert(Room).values(id=1))
+        with RoutingSession(connection, info={"orders": make_engine(engine.url)}) as session, session.begin():
+            session.add(Order(id=1))
+            relay.record(session, "room:A", "t", 1)
+        connection.execute(insert(Room).values(id=2))
+    assert (count(engine, "shop_order"), values(redis_client)) == (1, [1])
 
 
 @pytest.mark.extended

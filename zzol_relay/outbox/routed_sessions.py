@@ -1,20 +1,32 @@
-"""Reject a commit with events if it has written application data on another connection.
+"""Reject a commit if its events and its application data were written on different connections.
 
 A Session that overrides ``get_bind``, as Flask-SQLAlchemy's does, can use several connections. It commits them one at a
 time, so the data can fail to commit after its event has been committed. We can't predict where such a Session will send
-a row, so we watch its statements. Other connections may read, but not write.
+a row, so we watch its statements:
+
+| The events' connection wrote | Another connection | The commit |
+|---|---|---|
+| anything | only read | proceeds |
+| only events | wrote data | is rejected |
+| events and data | wrote data | proceeds with a one-time warning, as the events may describe either write |
 """
 
 from __future__ import annotations
 
 from typing import Any
+from weakref import WeakSet
 
-from sqlalchemy import Connection, event
+from sqlalchemy import Connection, Engine, event
 
 from zzol_relay.base.errors import RecordingError
+from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting.masking import mask_url
 from zzol_relay.outbox.transactions import rolling_back_on_error
-from zzol_relay.outbox.writes import WriteTracker, Written
+from zzol_relay.outbox.writes import ANY_DATA, WriteTracker, Written
+
+_log = get_logger("zzol_relay.recorder")
+
+_warned: WeakSet[Engine] = WeakSet()
 
 
 class RoutingCheck:
@@ -59,14 +71,21 @@ class RoutingCheck:
                     self._check(ours)
 
     def _check(self, ours: WriteTracker) -> None:
-        for other in self.watched.values():
-            if other is not ours and Written.DATA in other.written:
-                raise RecordingError(
-                    f"this Session has written your data on another connection ({_address(other)}) than its events"
-                    f" ({_address(ours)}), so one could be saved without the other. Nothing was committed. Give the"
-                    " model the engine of the outbox (in Flask-SQLAlchemy, no __bind_key__), save it in a separate"
-                    " transaction, or create the Session with twophase=True"
-                )
+        others = [each for each in self.watched.values() if each is not ours]
+        writer = next((each for each in others if Written.DATA in each.written), None)
+        if writer is not None and not ours.may_have_data:
+            raise RecordingError(
+                f"this Session has written your data on another connection ({_address(writer)}) than its events"
+                f" ({_address(ours)}), so one could be saved without the other. Nothing was committed. Give the model"
+                " the engine of the outbox (in Flask-SQLAlchemy, no __bind_key__), or use a Session with one engine"
+            )
+        if any(each.written & ANY_DATA for each in others) and ours.connection.engine not in _warned:
+            _warned.add(ours.connection.engine)
+            _log.warning(
+                "a Session has written on several connections; its events are committed atomically only with the data"
+                " on the outbox's connection",
+                extra={"outbox": _address(ours)},
+            )
 
 
 def _address(watched: WriteTracker) -> str:

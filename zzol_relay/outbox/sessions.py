@@ -78,9 +78,13 @@ def track_pending_events(session: Session, connection: Connection) -> None:
         tracker.missing_commit.trackers[connection].written |= Written.EVENTS
 
 
-def track_given_connection(session: Session) -> None:
-    """Note that the application supplied the Session's connection."""
-    _tracker_of(session).has_given_connection = True
+def track_given_connection(session: Session, connection: Connection) -> None:
+    """Note that the application supplied this connection to the Session, and may already have written on it."""
+    tracker = _tracker_of(session)
+    tracker.has_given_connection = True
+    routing = tracker.routing
+    if routing and connection in routing.watched:
+        routing.watched[connection].was_used_before = True
 
 
 def call_at_end(session: Session, callback: Callable[[bool], None]) -> None:

@@ -24,6 +24,9 @@ class Written(enum.Flag):
     """A statement such as CALL may have written data. This never causes a commit to be rejected."""
 
 
+ANY_DATA = Written.DATA | Written.PERHAPS_DATA
+
+
 @dataclasses.dataclass(slots=True)
 class WriteTracker:
     """Tracks what a connection has written in a Session's transaction, allowing for savepoint rollbacks."""
@@ -31,6 +34,11 @@ class WriteTracker:
     connection: Connection
     written: Written = Written.NOTHING
     savepoints: dict[str, Written] = dataclasses.field(default_factory=dict)
+    was_used_before: bool = False
+
+    @property
+    def may_have_data(self) -> bool:
+        return self.was_used_before or bool(self.written & ANY_DATA)
 
     def track(self, statement: object, context: Any) -> None:
         if not isinstance(statement, str) or context is None:
