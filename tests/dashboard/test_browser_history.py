@@ -26,5 +26,5 @@ def test_the_keyboard_leads_from_an_old_incident_to_its_dead_letters(engine, dat
     page.get_by_role("link", name="Last week").press("Enter")
     expect(page.get_by_role("img", name="billing: new dead letters per hour")).to_be_visible()
     on_call.fits()
-    page.get_by_role("link", name="Open dead letters").press("Enter")
+    page.get_by_role("link", name="1 still open").press("Enter")
     expect(page.get_by_text("'iban'").first).to_be_visible()
