@@ -20,7 +20,7 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting import outages
 from zzol_relay.base.reporting.outages import DatabaseIncident, Incident, Outages, merge_incidents
 from zzol_relay.operations.statistics.history import Period, read_history
-from zzol_relay.telemetry import DataLossDetected, GroupRestored, LoopFailed
+from zzol_relay.telemetry import ConsumerHandled, DataLossDetected, GroupRestored, LoopFailed
 
 ROOM = Stream(name="room", shards=4, groups=True)
 
@@ -81,7 +81,8 @@ async def test_a_restart_of_the_database_is_reported_once(engine, database, make
         relay.webhook("hook", stream="room", url=backend.start().url)
         async with relay:
             await asyncio.to_thread(outbox.record, relay, engine, "A")
-            await until(lambda: len(handled) == 2 and backend.accepted)
+            # Wait for the commits, or the handlers would run again after the restart.
+            await relay.facts.until(ConsumerHandled, count=3)
             caplog.clear()
             database_server.kill()
             try:
@@ -90,7 +91,8 @@ async def test_a_restart_of_the_database_is_reported_once(engine, database, make
                 await until(lambda: failing <= {each.loop for each in relay.facts.of(LoopFailed)})
             finally:
                 await asyncio.to_thread(database_server.start)
-            await until(lambda: len(handled) == 4 and "the database is available again" in warnings(caplog))
+            await until(lambda: len(handled) == 4)
+            await until(lambda: "the database is available again" in warnings(caplog))
     assert warnings(caplog) == ["the database is unavailable", "the database is available again"]
     assert "[SQL" not in caplog.text
     (incident,) = read_history(database, Period(24, 1)).incidents
