@@ -1,4 +1,4 @@
-"""A sample of a room in the example game's snapshots. Never edit it: users' servers contain such data."""
+"""Samples of the example game's snapshots and events. Never edit one: users' servers contain such data."""
 
 import msgspec
 import pytest
@@ -23,6 +23,14 @@ PAUSED_RACE = """
     "ends":1800000087006, "racers":{"p0":[0,0,[],100000000], "p1":[0,0,[],100000000]}, "stopped":[]}, "results":[],
     "recorded":[], "payer":null, "ended":null}
 """
+CREATED = b"""
+    {"room":"c7d6f997-644d-524c-b3f4-cedb04cd376e", "at":1800000000000, "code":"ABCD",
+    "secret":"MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=", "player":"p0", "name":"Np0", "source":"c-p0",
+    "rules":{"grace":250, "away":300000, "host_away":30000, "lifetime":3600000, "score_board":8000, "roulette":12000,
+    "max_players":9, "arrivals":200, "games":{}}, "edition":2}
+"""
+HEARTBEAT = b'{"room":"c7d6f997-644d-524c-b3f4-cedb04cd376e"}'
+HOST_ELAPSED = b'{"room":"c7d6f997-644d-524c-b3f4-cedb04cd376e","heir":"p1","absences":0}'
 
 
 def test_a_race_that_an_outage_has_paused_is_played_to_its_end():
@@ -32,3 +40,23 @@ def test_a_race_that_an_outage_has_paused_is_played_to_its_end():
     play.wait_for(Status.SCORE_BOARD)
     (result,) = play.state.results
     assert [(each.name, each.score) for each in result.standings] == [("Np0", -1), ("Np1", -1)]
+
+
+def test_a_heartbeat_after_an_outage_pauses_the_race():
+    room = restore(msgspec.json.decode(PAUSED_RACE, type=Room))
+    play = Play(room=room, now=room.last[0], number=room.last[1])
+    play.append("room.heartbeat", HEARTBEAT, after=1_000)
+    assert (play.state.heard, play.state.resumes) == (1_800_000_027_006, room.resumes)
+    play.outage(10_000)
+    play.append("room.heartbeat", HEARTBEAT, after=0)
+    assert (play.state.heard, play.state.resumes) == (1_800_000_037_006, 1_800_000_040_006)
+
+
+def test_a_created_room_passes_the_role_of_an_absent_host_on():
+    play = Play()
+    play.append("room.created", CREATED)
+    assert (play.state.edition, play.state.host) == (2, "p0")
+    play.act("player.joined", "p1", name="Np1")
+    play.act("player.disconnected", "p0")
+    play.append("host.elapsed", HOST_ELAPSED, after=30_000)
+    assert play.state.host == "p1"
