@@ -230,6 +230,38 @@ def test_without(zzol_streams):
 def test_with(zzol_players):
     assert zzol_players
 """
+NOTING_ITS_STATE = """
+from contextlib import asynccontextmanager
+
+import pytest
+from starlette.applications import Starlette
+
+pytest_plugins = ["zzol_relay.testing.plugin"]
+
+@asynccontextmanager
+async def lifespan(app):
+    app.state.is_running = True
+    yield
+    app.state.is_running = False
+
+@pytest.fixture(scope="session")
+def zzol_app():
+    app = Starlette(lifespan=lifespan)
+    app.state.is_running = False
+    return app
+"""
+WITH_AN_AUTOUSE_FIXTURE = """
+import pytest
+
+@pytest.fixture(autouse=True)
+def was_running(zzol_app, {fixtures}):
+    return zzol_app.state.is_running
+
+@pytest.mark.asyncio(loop_scope="session")
+@pytest.mark.parametrize("turn", [1, 2])
+async def test_it(zzol_players, zzol_app, was_running, turn):
+    assert (was_running, zzol_app.state.is_running) == ({was_running}, True)
+"""
 
 
 @pytest.fixture
@@ -251,6 +283,13 @@ def run_pytest(tmp_path, database_url, redis_server):
 def test_players_in_two_processes_of_xdist_with_private_servers(run_pytest):
     output = run_pytest(CONFTEST + GAME, WITH_PLAYERS, "-n", "2")
     assert re.search(r"^5 passed", output, re.MULTILINE), output
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(("fixtures", "was_running"), [("", True), ("zzol_reset", False)])
+def test_the_application_starts_before_a_tests_fixtures_unless_they_reset_it(run_pytest, fixtures, was_running):
+    output = run_pytest(NOTING_ITS_STATE, WITH_AN_AUTOUSE_FIXTURE.format(fixtures=fixtures, was_running=was_running))
+    assert re.search(r"^2 passed", output, re.MULTILINE), output
 
 
 @pytest.mark.release

@@ -205,8 +205,11 @@ class _Served:
 
 
 @_on_the_sessions_loop("session")
-async def _zzol_served(zzol_app: Any) -> AsyncIterator[_Served]:
+async def _zzol_served(zzol_app: Any, request: pytest.FixtureRequest) -> AsyncIterator[_Served]:
     served = _Served(zzol_app)
+    # A test's own fixtures may rely on the application's lifespan, except that a reset must come before it.
+    if "zzol_reset" not in request.fixturenames:
+        await served.port()
     yield served
     await served.stop()
 
