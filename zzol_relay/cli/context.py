@@ -43,7 +43,7 @@ class Options:
         from zzol_relay.server.config import load_config
 
         require_variables([self.file.get(name) for name in ("streams", *more_keys)])
-        names = self.file.keys() & {"streams", "webhooks", "presence", *more_keys}
+        names = self.file.keys() & {"streams", "webhooks", *more_keys}
         values = {name: self.file[name] for name in names}
         if isinstance(webhooks := values.get("webhooks"), dict):
             # A webhook matters here only because its stream needs consumer groups.

@@ -96,9 +96,9 @@ def test_a_program_records_its_schedule(program, run_child, cli_env, redis_clien
     assert child.running, child.errors
 
 
-def test_a_worker_needs_no_variable_that_only_the_servers_webhooks_use(tmp_path):
+def test_a_worker_needs_no_variable_that_only_the_servers_use(tmp_path):
     webhook = '[webhooks.mail]\nstream = "room"\nurl = "${MAIL_URL}"\ntimeout = "${MAIL_TIMEOUT}"\n'
-    (tmp_path / "relay.toml").write_text(SERVED + webhook)
+    (tmp_path / "relay.toml").write_text('presence = "${WITH_PRESENCE}"' + SERVED + webhook)
     options = Mock(file=read_file(tmp_path / "relay.toml"))
     config = Options.streams_in_file(options, "recurring")
     assert (len(config.recurring), config.streams["room"].groups) == (1, True)
