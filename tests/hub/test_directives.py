@@ -132,12 +132,12 @@ async def test_a_bad_entry_costs_no_other(backend, redis_client, caplog):
     peers = [await player(served, user) for user in ("42", "ann", "bob")]
 
     def disconnect(user):
-        return {"disconnect": json.dumps({"user": user, "client": None, "code": 4500, "reason": ""})}
+        """As a hub of release 1.11 writes it."""
+        return {"disconnect": json.dumps({"user": user, "client": None, "code": 4500, "reason": "", "id": "5f0c1e9a"})}
 
     with redis_client.pipeline() as at_once:
         for fields in (
-            # As an earlier release writes it.
-            disconnect(42),
+            disconnect("42"),
             disconnect(None),
             {"order": "{secret"},
             {"order": '{"action":"block"}', "table": "blocks"},

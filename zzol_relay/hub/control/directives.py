@@ -388,7 +388,6 @@ class Directives:
         if isinstance(directive, Disconnect):
             directive = Directive(
                 "disconnect",
-                id=directive.id,
                 user=directive.user or "",
                 client=directive.client or "",
                 code=directive.code,

@@ -51,29 +51,17 @@ class _Delay(Struct):
     late_ms: int = 0
 
 
-class Disconnect(Struct, frozen=True, omit_defaults=True):
+class Disconnect(Struct, frozen=True):
     """Asks all hubs to close the connections of a user, or one connection."""
 
     user: str | None
     client: str | None
     code: int
     reason: str
-    id: str = ""
-    """Lets the sending hub recognize its own announcement. Earlier releases ignore this field."""
 
     def __post_init__(self) -> None:
         if not self.user and not self.client:
             raise ValueError("name the user or the client to disconnect")
-
-
-class _WrittenDisconnect(Struct):
-    """The stored form of a ``Disconnect``. Earlier releases write numeric user IDs as JSON numbers."""
-
-    user: str | int | None
-    client: str | None
-    code: int
-    reason: str
-    id: str = ""
 
 
 class TableChange(Struct, frozen=True):
@@ -86,7 +74,7 @@ class TableChange(Struct, frozen=True):
 
 
 class Directive(Struct, frozen=True, omit_defaults=True):
-    """Asks all hubs to act on a user's connections, or on a single connection. Earlier releases ignore it.
+    """Asks all hubs to act on a user's connections, or on a single connection.
 
     ``name`` is the channel name as the client sees it, ``data`` is JSON, and ``keep`` lists client IDs to exclude.
     """
@@ -249,9 +237,7 @@ class AnnouncementReader:
             change = TableChange(rest[1].decode(), *rest[3:8:2])
             return msgspec.structs.replace(directive, change=change)
         if kind == b"disconnect":
-            written = msgspec.json.decode(value, type=_WrittenDisconnect)
-            user = None if written.user is None else str(written.user)
-            return Disconnect(user, written.client, written.code, written.reason, written.id)
+            return msgspec.json.decode(value, type=Disconnect)
         if kind in (b"join", b"leave"):
             info = msgspec.json.decode(value, type=ClientInfo)
             late = msgspec.json.decode(value, type=_Delay).late_ms / 1000
