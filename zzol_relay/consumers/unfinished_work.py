@@ -37,13 +37,11 @@ class _WatchedSession(AsyncSession):
 def watched_session_class(chosen: type[AsyncSession] | None) -> type[AsyncSession]:
     """Return a subclass of the application's session class that lets ``call_and_await`` detect a missing ``await``."""
     base = chosen or AsyncSession
-    methods = {
-        name: _watching(method)
-        for name, method in inspect.getmembers_static(base, inspect.iscoroutinefunction)
-        if inspect.isfunction(method) and not name.startswith("_") and name not in _UNWATCHED_METHODS
-    }
-    bases = (_WatchedSession,) if base is AsyncSession else (base, _WatchedSession)
-    return type(base.__name__, bases, methods)
+    watched = type(base.__name__, (_WatchedSession,) if base is AsyncSession else (base, _WatchedSession), {})
+    for name, method in inspect.getmembers_static(base, inspect.iscoroutinefunction):
+        if inspect.isfunction(method) and not name.startswith("_") and name not in _UNWATCHED_METHODS:
+            setattr(watched, name, _watching(watched, name))
+    return watched
 
 
 def call_and_wait(handler: _Handler, session: object, event: InboundEvent) -> None:
@@ -85,10 +83,11 @@ async def call_and_await(handler: _Handler, session: Any, event: InboundEvent) -
         _refuse_unstarted(calls)
 
 
-def _watching(method: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., Coroutine[Any, Any, Any]]:
-    @functools.wraps(method)
-    def call(session: _WatchedSession, /, *arguments: Any, **keywords: Any) -> Coroutine[Any, Any, Any]:
-        coroutine = method(session, *arguments, **keywords)
+def _watching(watched: Any, name: str) -> Callable[..., Any]:
+    @functools.wraps(getattr(watched, name))
+    def call(session: _WatchedSession, /, *arguments: Any, **keywords: Any) -> Any:
+        # Look the method up at each call, because a test or a tracing library may have replaced it since.
+        coroutine = getattr(super(watched, session), name)(*arguments, **keywords)
         # The list doesn't exist before the handler starts.
         calls = getattr(session, "_zzol_relay_calls", [])
         if len(calls) % _PRUNE_INTERVAL_CALLS == 0:
