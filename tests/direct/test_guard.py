@@ -103,6 +103,13 @@ async def test_a_long_effect_keeps_its_lock(redis_server, redis_client):
         assert outcomes(facts) == ["busy", "first"]
 
 
+async def test_a_deadline_that_has_passed_means_not_to_wait(redis_server):
+    async with guards(redis_server.url) as (made, _), made.guard("email", ID, wait=-0.5) as first:
+        assert first
+        with pytest.raises(GuardBusyError):
+            await is_first(made.guard("email", ID, wait=-0.5))
+
+
 @pytest.mark.timed
 async def test_a_second_caller_waits_as_long_as_it_has_said(redis_server):
     async with guards(redis_server.url) as (made, _), made.guard("email", ID):

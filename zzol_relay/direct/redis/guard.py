@@ -23,7 +23,7 @@ from zzol_relay.base.background.loop_timer import loop_timeout
 from zzol_relay.base.background.per_loop import PerLoop
 from zzol_relay.base.background.tasks import TaskSet, start_task
 from zzol_relay.base.background.thread_pool import ThreadPool
-from zzol_relay.base.config.parsing.times import Duration, to_seconds
+from zzol_relay.base.config.parsing.times import Duration, to_timeout
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerUnavailableError, GuardBusyError, InvalidEventError
 from zzol_relay.base.events.event import validate_name, validate_text
@@ -90,7 +90,7 @@ class Guards:
         validate_text("event_id", text)
         if "}" in text:
             raise InvalidEventError("event_id", f"{text!r} contains '}}', which a Redis Cluster would misread")
-        seconds = self._lease + 1.0 if wait is None else to_seconds("wait", wait, unlimited=True)
+        seconds = self._lease + 1.0 if wait is None else to_timeout("wait", wait)
         return self._guard(name, text, seconds)
 
     async def close(self, deadline: float = math.inf) -> None:
