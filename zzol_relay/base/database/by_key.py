@@ -1,17 +1,24 @@
-"""Updates or deletes many rows by their keys, with few statements, and without touching any other row."""
+"""Reads, updates or deletes many rows by their keys, with few statements, and without touching any other row."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, TypeVarTuple
 
-from sqlalchemy import ColumnElement, Connection, Delete, Dialect, Table, Update, delete, update
+from sqlalchemy import ColumnElement, Connection, Delete, Dialect, FromClause, Select, Table, Update, delete, update
 
 from zzol_relay.base.batches import batched
 
+Ts = TypeVarTuple("Ts")
+
 MAX_KEYS = 500
 """Maximum keys per ``IN (...)``. MariaDB turns a list of 1,000 or more into a subquery, which may read other rows."""
+
+
+def force_index(query: Select[*Ts], table: FromClause, index: str) -> Select[*Ts]:
+    hint = f"FORCE INDEX ({index})"
+    return query.with_hint(table, hint, "mysql").with_hint(table, hint, "mariadb")
 
 
 def update_by_key(table: Table, index: str = "PRIMARY") -> Update:

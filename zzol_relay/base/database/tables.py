@@ -21,6 +21,7 @@ from sqlalchemy import (
     text,
 )
 
+from zzol_relay.base.database.by_key import force_index
 from zzol_relay.base.database.dialect import (
     ascii_name,
     big_id,
@@ -431,15 +432,11 @@ class Tables:
         Without the hint, the server would scan a very small table in full, and a locking read would lock every row.
         """
         due = f"ix_{self.outbox.name}_due"
-        return self._forced(statement.order_by(self.outbox.c.due_at, self.outbox.c.id), due)
+        return force_index(statement.order_by(self.outbox.c.due_at, self.outbox.c.id), self.outbox, due)
 
     def by_id(self, statement: Select[*Ts]) -> Select[*Ts]:
         """Force an outbox query to use the primary key and return rows in ID order."""
-        return self._forced(statement.order_by(self.outbox.c.id), "PRIMARY")
-
-    def _forced(self, statement: Select[*Ts], index: str) -> Select[*Ts]:
-        hint = f"FORCE INDEX ({index})"
-        return statement.with_hint(self.outbox, hint, "mysql").with_hint(self.outbox, hint, "mariadb")
+        return force_index(statement.order_by(self.outbox.c.id), self.outbox, "PRIMARY")
 
     def _table(self, name: str, *items: Any) -> Table:
         return Table(self.prefix + name, self.metadata, *items, **_OPTIONS)

@@ -12,7 +12,7 @@ from sqlalchemy.exc import DBAPIError
 from zzol_relay.base.batches import batched
 from zzol_relay.base.config.retention import max_hold_seconds
 from zzol_relay.base.config.settings import Settings
-from zzol_relay.base.database.by_key import MAX_KEYS, delete_by_key, deletes_by_key
+from zzol_relay.base.database.by_key import MAX_KEYS, delete_by_key, deletes_by_key, force_index
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import is_denied
 from zzol_relay.base.database.connections.one_trip import change_in_one_trip
@@ -361,9 +361,7 @@ class OldRows:
         page: Select[Any] = select(*self._order).where(self.is_old)
         if last is not None:
             page = page.where(_after(self._order, last))
-        hint = f"FORCE INDEX ({self._index})"
-        page = page.with_hint(self.table, hint, "mysql").with_hint(self.table, hint, "mariadb")
-        return page.order_by(*self._order).limit(size)
+        return force_index(page, self.table, self._index).order_by(*self._order).limit(size)
 
     def keys(self, rows: Sequence[Row[Any]]) -> list[list[Any]]:
         """Return the primary keys of a page's rows."""

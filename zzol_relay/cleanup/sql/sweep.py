@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import orjson
 from sqlalchemy import Column, ColumnElement, Connection, Row, Select, select, tuple_, update
 
-from zzol_relay.base.database.by_key import delete_by_key
+from zzol_relay.base.database.by_key import delete_by_key, force_index
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.recovery.losses.shard_state import BEGINNING
 
@@ -127,9 +127,7 @@ class Sweep:
         else:
             # The server can't use the index for the second condition, so the first one provides the lower bound.
             page = page.where(self.at >= last.at, (self.at > last.at) | (tuple_(*key) > tuple(last[2:])))
-        hint = f"FORCE INDEX (ix_{table.name}_{self.index})"
-        page = page.with_hint(table, hint, "mysql").with_hint(table, hint, "mariadb")
-        return page.order_by(self.at, *key).limit(self.batch)
+        return force_index(page, table, f"ix_{table.name}_{self.index}").order_by(self.at, *key).limit(self.batch)
 
     def _saved_cutoffs(self) -> Cutoffs:
         saved = self.database.run("cleanup", self._read_progress).get(self.name, {})

@@ -16,7 +16,7 @@ import msgspec
 from sqlalchemy import Connection, Row, Select, Update, bindparam, func, select
 from sqlalchemy.exc import IntegrityError
 
-from zzol_relay.base.database.by_key import update_by_key
+from zzol_relay.base.database.by_key import force_index, update_by_key
 from zzol_relay.base.database.connections.binary_values import bytes_safe
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import utc_now
@@ -84,9 +84,8 @@ class _ReplayStatements:
         o = other.c
 
         def by_index(name: str, *columns: Any) -> Select[Any]:
-            hint = f"FORCE INDEX (ix_{table.name}_{name})"
             chosen = select(*columns).where(o.consumer == bindparam("consumer"))
-            return chosen.with_hint(other, hint, "mysql").with_hint(other, hint, "mariadb")
+            return force_index(chosen, other, f"ix_{table.name}_{name}")
 
         page = by_index("status", o.id, o.channel).where(o.status == "PENDING", o.id > bindparam("row"))
         self.page = page.order_by(o.id).limit(_PAGE_ROWS)
@@ -114,8 +113,7 @@ class _ReplayStatements:
         self.lock_oldest = lock.where(c.id == oldest.scalar_subquery())
 
         of_rows = c.id.in_(bindparam("rows", expanding=True))
-        hint = "FORCE INDEX (PRIMARY)"
-        self.lock_all = lock.where(of_rows).with_hint(table, hint, "mysql").with_hint(table, hint, "mariadb")
+        self.lock_all = force_index(lock.where(of_rows), table, "PRIMARY")
         of_channels = o.channel.in_(bindparam("channels", expanding=True))
         queued = by_index("channel", o.id, o.channel).where(of_channels, o.status == "PENDING")
         self.queued = queued.where(o.id <= bindparam("row")).order_by(o.channel, o.status, o.id).limit(_MAX_QUEUED_ROWS)

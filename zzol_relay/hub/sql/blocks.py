@@ -19,7 +19,7 @@ from sqlalchemy import Connection, Insert, Row, Select, Table, bindparam, func, 
 
 from zzol_relay.base.batches import batched
 from zzol_relay.base.database.audit import write_audit
-from zzol_relay.base.database.by_key import MAX_KEYS, update_by_key
+from zzol_relay.base.database.by_key import MAX_KEYS, force_index, update_by_key
 from zzol_relay.base.database.connections.binary_values import bytes_safe
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import format_error, is_denied
@@ -225,7 +225,7 @@ class BlockStore:
         return [by_id[row_id] for row_id in skipped]
 
     def _select(self, ids: Sequence[bytes]) -> Select[Any]:
-        return _with_hint(select(self._t).where(self._t.c.id.in_(ids)), self._t, "PRIMARY")
+        return force_index(select(self._t).where(self._t.c.id.in_(ids)), self._t, "PRIMARY")
 
 
 def _upsert(
@@ -325,12 +325,7 @@ def _insert_missing(table: Table) -> Insert:
 
 
 def _using_index(statement: Select[Any], t: Table, suffix: str) -> Select[Any]:
-    return _with_hint(statement, t, f"ix_{t.name}_{suffix}")
-
-
-def _with_hint(statement: Select[Any], t: Table, index: str) -> Select[Any]:
-    hint = f"FORCE INDEX ({index})"
-    return statement.with_hint(t, hint, "mysql").with_hint(t, hint, "mariadb")
+    return force_index(statement, t, f"ix_{t.name}_{suffix}")
 
 
 def _datetime(micros: int) -> datetime:

@@ -11,6 +11,7 @@ import orjson
 from sqlalchemy import Connection, func, select, text
 
 from zzol_relay.base.batches import batched
+from zzol_relay.base.database.by_key import force_index
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.outbox.ordering import OutgoingEvent
@@ -60,8 +61,7 @@ def _fill(
     in_order = c.status.in_((*_UNSENT, Status.PUBLISHED.value)) & (replays_keep_order or c.replays == 0)
     entry = (c.id, c.stream_key, c.stream_entry_id, mark_of(t), c.due_at)
     chosen = select(func.json_array(c.channel, c.sequence, c.status, c.replays, *entry))
-    chosen = chosen.with_hint(t, f"FORCE INDEX (uq_{t.name}_sequence)", "mysql")
-    chosen = chosen.with_hint(t, f"FORCE INDEX (uq_{t.name}_sequence)", "mariadb")
+    chosen = force_index(chosen, t, f"uq_{t.name}_sequence")
 
     # Use raw SQL, because SQLAlchemy would take longer to build these conditions than the server takes to run them.
     ranges = []

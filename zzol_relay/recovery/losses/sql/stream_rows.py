@@ -13,6 +13,7 @@ from typing import Any
 
 from sqlalchemy import Select, select
 
+from zzol_relay.base.database.by_key import force_index
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.row_status import Status
 
@@ -44,8 +45,7 @@ class StreamRows:
         t = self._t
         with_key = stream.replace("_", "/_") + ":%"
         chosen = select(t.c.id).where((t.c.channel == stream) | t.c.channel.like(with_key, escape="/"))
-        hint = f"FORCE INDEX (uq_{t.name}_sequence)"
-        return chosen.with_hint(t, hint, "mysql").with_hint(t, hint, "mariadb")
+        return force_index(chosen, t, f"uq_{t.name}_sequence")
 
     def _has_more(self, rows: Select[Any], count: int) -> bool:
         return bool(self._db.read("loss_check", rows.offset(count).limit(1)))
