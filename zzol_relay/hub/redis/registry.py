@@ -25,7 +25,6 @@ from zzol_relay.hub.redis.announcements import (
     Announcement,
     AnnouncementReader,
     Directive,
-    Disconnect,
     announcement,
 )
 from zzol_relay.hub.redis.confirmations import Confirmations
@@ -339,7 +338,7 @@ class HubRegistry:
             found += [each for each in present(*replies) if each.hub != self._hub]
         return found
 
-    async def announce(self, directive: Disconnect | Directive) -> None:
+    async def announce(self, directive: Directive) -> None:
         await self.run_at_main(announcement(self.prefix, directive))
 
     async def news(self, *, everywhere: bool) -> list[Announcement]:

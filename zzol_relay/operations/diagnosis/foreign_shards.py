@@ -24,5 +24,4 @@ class ForeignShards:
 
         Redis is queried only if the key prefix differs from ours. Raises ``BrokerUnavailableError`` if that fails.
         """
-        # Call has_owner() first, so that a Redis outage raises. without_owner() would report the shard as owned.
-        return self._prefixes.has_owner(stream_key) or not self._prefixes.without_owner([stream_key])
+        return self._prefixes.has_owner(stream_key)
