@@ -147,7 +147,7 @@ class CleanupStore:
         return [row for row in rows if (row.consumer, row.event_id) in self._open_letters]
 
     def _read_new_letters(self, connection: Connection) -> None:
-        """Add to ``_open_letters``. Event IDs have no index in this table, so each row is read once per cleanup."""
+        """Add to ``_open_letters``. Reading each letter once per cleanup beats a lookup for every inbox row."""
         c = self._db.tables.inbox_dead_letter.c
         letters = select(c.id, c.consumer, c.event_id, c.status).order_by(c.id).limit(_LETTERS_PER_QUERY)
         while page := connection.execute(letters.where(c.id > self._last_letter)).all():
