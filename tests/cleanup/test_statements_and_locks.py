@@ -60,7 +60,8 @@ def test_cleanup_reads_only_old_rows_and_waits_for_no_handler(young, old, batch,
     assert deleted == [2 * old]
     assert worker.facts.of(DeadlockRetried) == []
     # Each is read to find it, and to delete it. A server may count a third time when it deletes.
-    assert read < 3 * 2 * old + 100
+    # Both statements also look for an open dead letter of each checkpoint.
+    assert read < (3 * 2 + 2) * old + 100
 
 
 @pytest.mark.extended
