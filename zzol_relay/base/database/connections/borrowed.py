@@ -27,7 +27,8 @@ class _Borrowed:
     def __init__(self, driver_connection: Any, info: dict[str, Any] | None) -> None:
         self._info = info
         self.dbapi_connection = driver_connection
-        self.driver_connection = driver_connection
+        # For an async driver, we borrow SQLAlchemy's adapter.
+        self.driver_connection = getattr(driver_connection, "driver_connection", driver_connection)
         self.cursor = driver_connection.cursor
 
     @property
