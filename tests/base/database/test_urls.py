@@ -47,12 +47,16 @@ def url_of(server, query="", scheme="mysql+pymysql"):
     return server.url.replace("mysql+pymysql", scheme).partition("?")[0] + f"?{query}"
 
 
-def encrypted(source):
+def first_row(source, statement):
     database = Database(source, Settings())
     try:
-        return bool(database.read("test", text("SHOW SESSION STATUS LIKE 'Ssl_cipher'"))[0][1])
+        return database.read("test", text(statement))[0]
     finally:
         database.dispose()
+
+
+def encrypted(source):
+    return bool(first_row(source, "SHOW SESSION STATUS LIKE 'Ssl_cipher'")[1])
 
 
 def new_user(server, password, more=""):
@@ -182,8 +186,8 @@ def test_a_password_is_encoded_as_the_engine_encodes_it(tls_server):
         connection.execute(text(f"SET PASSWORD FOR {url.username}@'127.0.0.1' = '*{digest}'"))
     engine = create_engine(url, poolclass=NullPool)
     engine.connect().close()
-    assert not encrypted(engine)
-    assert not encrypted(create_async_engine(url.set(drivername="mysql+asyncmy", query={})))
+    for source in (engine, create_async_engine(url.set(drivername="mysql+asyncmy", query={}))):
+        assert first_row(source, "SELECT CURRENT_USER()")[0] == f"{url.username}@127.0.0.1"
 
 
 @pytest.mark.extended
