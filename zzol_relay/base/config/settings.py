@@ -387,8 +387,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     consumer_channel_capacity: Count = 64
     """How many of the entries in a consumer's memory may belong to one channel."""
     consumer_batch: Count = 50
-    """Maximum batch size: how many entries from one channel a consumer handles per transaction. It also limits the
-    number of events per webhook request."""
+    """Maximum batch size: how many of a channel's events share a transaction, if the consumer lets them. It also
+    limits the number of events per webhook request."""
     consumer_gap_wait: Seconds = 10.0
     """Timeout for a sequence gap: how long an event waits for missing earlier ones, if the consumer has
     ``on_gap="wait"``."""
