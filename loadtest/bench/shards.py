@@ -55,7 +55,7 @@ async def _measure(url: str, shards: int, writes: int) -> dict[str, float]:
     figures = {}
     with redis.Redis.from_url(url) as client:
         client.flushall()
-        async with Subscription(feed, [listen]):
+        async with Subscription(feed, [listen], batch=True):
             for name, at_once in _AT_ONCE.items():
                 server, reader = _redis_seconds(client), time.thread_time()
                 await asyncio.to_thread(write, client, at_once)

@@ -69,7 +69,7 @@ class DevPage:
         self._address = address
         self._messages: deque[dict[str, Any]] = deque(maxlen=_MAX_MESSAGES)
         self._numbers = itertools.count(1)
-        self._subscriptions = [relay.subscribe(stream, self._on_entries) for stream in relay.streams]
+        self._subscriptions = [relay.subscribe(stream, self._on_entries, batch=True) for stream in relay.streams]
 
     async def start(self) -> Self:
         """Subscribe to all streams. The subscriptions last until the relay stops."""
