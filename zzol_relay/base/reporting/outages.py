@@ -81,8 +81,6 @@ class _Server:
 
     kind: type[Incident]
     ping: Callable[[], object]
-    warning: str
-    recovery: str
     began: float | None = None
     ended: float = -math.inf
     answers_since: float | None = None
@@ -118,18 +116,8 @@ class Outages:
     def reset(self) -> None:
         """Forget everything, and replace the lock, which a forked child may have inherited in the locked state."""
         self._lock = threading.RLock()
-        self._redis = _Server(
-            Incident,
-            ping=lambda: self._test_write() if self._open_circuits else self._ping_redis(),
-            warning="Redis is unavailable; recorded events wait in the outbox, and direct events are refused",
-            recovery="Redis is available again",
-        )
-        self._database = _Server(
-            DatabaseIncident,
-            ping=self._ping_database,
-            warning="the database is unavailable; the poller, consumers and other background work wait for it",
-            recovery="the database is available again",
-        )
+        self._redis = _Server(Incident, lambda: self._test_write() if self._open_circuits else self._ping_redis())
+        self._database = _Server(DatabaseIncident, self._ping_database)
         self._open_circuits = 0
         self._warned_of_loss_at = -math.inf
         self._incidents: list[Incident] = []
@@ -181,7 +169,16 @@ class Outages:
     def _begin(self, server: _Server, now: float, **about: str) -> None:
         if server.began is None:
             server.began = now
-            _log.warning(server.warning, extra=about)
+            if server is self._redis:
+                _log.warning(
+                    "Redis is unavailable; recorded events wait in the outbox, and direct events are refused",
+                    extra=about,
+                )
+            else:
+                _log.warning(
+                    "the database is unavailable; the poller, consumers and other background work wait for it",
+                    extra=about,
+                )
             server.stop_pinging = threading.Event()
             pings = threading.Thread(
                 target=self._ping_until_up, args=(server, server.stop_pinging), name="zzol-relay-outage", daemon=True
@@ -194,7 +191,11 @@ class Outages:
     def _end(self, server: _Server, now: float) -> None:
         if server.began is not None:
             incident = server.incident(now)
-            _log.warning(server.recovery, extra={"seconds": round(incident.ended - incident.began, 1)})
+            about = {"seconds": round(incident.ended - incident.began, 1)}
+            if server is self._redis:
+                _log.warning("Redis is available again", extra=about)
+            else:
+                _log.warning("the database is available again", extra=about)
             server.ended = now
         self._close(server, now)
 
