@@ -166,6 +166,20 @@ def test_operators_see_why_all_replays_fail(status, to_probes, engine, start, ba
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
+@pytest.mark.parametrize("status", [401, 502])
+def test_a_process_without_shards_stops_reporting_a_failing_replay(status, engine, start, backend, monkeypatch):
+    backend.answer = lambda events: status
+    add_replays(engine, [(A, 2), (A, 3)])
+    relay = start(reconnect_delay=0.01, reconnect_delay_max=0.02)
+    wait_until(runner(relay).failing)
+    monkeypatch.setattr(ShardReader, "keeps_lease", False)
+    execution = runner(relay)._execution
+    wait_until(lambda: execution._own_shards == [] and runner(relay).failing() is None, timeout=10)
+    assert not execution.replays.has_waits
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
 def test_a_replay_does_not_lock_sqlite_while_it_waits_for_redis(sqlite_engine, start, backend, monkeypatch):
     confirm_lease = ShardReader.confirm_lease
     in_transaction = []

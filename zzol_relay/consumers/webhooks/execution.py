@@ -171,13 +171,16 @@ class WebhookExecution:
             self.replays.request_scan()
         self.replays.is_ours = own.has
         replay = functools.partial(self._replay, own)
-        if await self._scheduler.replay_next(replay, lambda: own.is_active() and bool(own.shards)):
+        if await self._scheduler.replay_next(replay, own.is_active):
             return True
         for connection in self._replay_connections:
             connection.close()
         return False
 
     async def _read_replays(self, last_id: int) -> list[PendingReplay]:
+        if not self._own_shards:
+            # The round must still end, so that this process forgets the failures of replays that are no longer its own.
+            return []
         read = self._stores.dead_letters.pending_after
         return await self._on_pool(lambda connection: read(connection, self._consumer.name, last_id))
 
