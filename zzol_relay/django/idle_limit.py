@@ -8,6 +8,7 @@ socket, because a ping would discard them.
 from __future__ import annotations
 
 import functools
+import inspect
 import re
 import threading
 from collections.abc import Callable, Iterator
@@ -29,7 +30,8 @@ def limit_idle_time(wrapper: Any, dialect: Dialect) -> ThreadIdleLimit | None:
     # A custom get_new_connection() may take the connection from a pool that the application's requests share.
     if getattr(wrapper.get_new_connection, "__module__", None) != "django.db.backends.mysql.base":
         return None
-    driver = wrapper.connection
+    # Tracing libraries wrap the connection in a transparent proxy, whose methods call the ones that we replace.
+    driver = inspect.unwrap(wrapper.connection)
     limit: ThreadIdleLimit = getattr(driver, _ATTRIBUTE, None) or ThreadIdleLimit(driver, dialect)
     limit.set()
     return limit

@@ -15,6 +15,7 @@ from typing import Any
 from sqlalchemy import Connection
 
 from zzol_relay.base.database.connections.limits import ONLY_FOR_HANDLERS
+from zzol_relay.base.database.connections.statement_effects import KEEPALIVE
 from zzol_relay.base.database.sqlalchemy_private import call_at_checkin
 from zzol_relay.consumers.sql.driver import send_to_driver
 
@@ -54,7 +55,7 @@ class IdleLimit:
     def ping(self) -> None:
         """Restart the server's idle timer."""
         if self.is_set:
-            self._send("DO 0")
+            self._send(KEEPALIVE)
 
     def _send(self, statement: str) -> None:
         # These statements fail only if the connection is lost, which its next user will notice.

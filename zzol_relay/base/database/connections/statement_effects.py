@@ -20,6 +20,9 @@ class Effect(enum.Enum):
     """The statement is of a kind that commits, such as DDL, but the transaction may also go on."""
 
 
+KEEPALIVE = "DO 'keepalive'"
+"""Has no effect, so that another thread can send it without touching the transaction's pending events."""
+
 _FLAGS = re.IGNORECASE | re.DOTALL | re.VERBOSE
 _COMMENT = r"/\*(?!M?!).*?\*/ | --(?!\S)[^\n]* | \#[^\n]*"
 # The server executes the content of a comment such as /*!50000 ... */, so only its delimiters are skipped.
@@ -43,7 +46,10 @@ _POSSIBLY_COMMITTING = rf"EXECUTE | UNLOCK | XA {_GAP}++ END | BEGIN | SET \b [^
 _COMMITS = re.compile(rf"{_PREFIX} ({_COMMITTING}) \b".encode(), _FLAGS)
 _MAY_COMMIT = re.compile(rf"{_PREFIX} (?:{_COMMITTING} | {_POSSIBLY_COMMITTING}) \b".encode(), _FLAGS)
 _WHOLE_STATEMENT = re.compile(
-    rb"\s* (?: (?P<COMMIT>COMMIT) | (?P<ROLLBACK>ROLLBACK) | (?P<NONE>RELEASE\s+SAVEPOINT\s+[\w`\"]+) ) [\s;]*", _FLAGS
+    rb"""\s* (?:
+        (?P<COMMIT>COMMIT) | (?P<ROLLBACK>ROLLBACK) | (?P<NONE>RELEASE\s+SAVEPOINT\s+[\w`"]+ | DO\s'keepalive')
+    ) [\s;]*""",
+    _FLAGS,
 )
 _ORDINARY = re.compile(rf"{_PREFIX} (?:SELECT|INSERT|UPDATE|DELETE|REPLACE|WITH) \b".encode(), _FLAGS)
 _MAY_SET_LEVEL = re.compile(rb"ISOLATION | AUTOCOMMIT | \b (?:CALL|EXECUTE) \b", _FLAGS)
