@@ -4,6 +4,7 @@ import time
 
 import pytest
 from django.db import connection, transaction
+from opentelemetry.instrumentation.dbapi import instrument_connection
 
 from tests.django.consumer_setup import OUTBOX, _quick, names, start  # noqa: F401 - a fixture
 from tests.django.project.shop.models import Order
@@ -42,6 +43,28 @@ def test_the_limit_holds_for_handlers_but_not_for_their_commit_callbacks(project
     start(handle)
     wait_until(lambda: group_is_done(redis_client))
     assert seen == 2 * [600, *column(engine, "SELECT @@wait_timeout")]
+
+
+@ON_ONE_DATABASE
+@ON_MYSQLDB_TOO
+def test_a_handler_runs_on_a_connection_that_a_tracing_library_has_wrapped(project, engine, redis_client, monkeypatch):
+    project(**OUTBOX)
+    connect = connection.Database.connect
+    seen = []
+
+    def connect_traced(*arguments, **keywords):
+        return instrument_connection(__name__, connect(*arguments, **keywords), "mysql")
+
+    def handle(event):
+        Order.objects.create(name=event.data)
+        record("room:A", "billed", event.data)
+        seen.append((hasattr(connection.connection, "__wrapped__"), scalar("SELECT @@wait_timeout")))
+
+    monkeypatch.setattr(connection.Database, "connect", connect_traced)
+    add_numbers(redis_client, "A", [1, 2])
+    start(handle, max_attempts=1)
+    wait_until(lambda: group_is_done(redis_client), timeout=10)
+    assert (names(engine), seen) == (["1", "2"], 2 * [(True, 600)])
 
 
 @pytest.mark.extended
