@@ -42,7 +42,9 @@ SLOW = (
 """Beginnings of paths. Also slow: tests with the marker, with a Python program of their own, or with more time."""
 SLOW_TIMEOUT = 300
 HEAVY = (
-    "app/", "cli/", "consumers/test_at_random", "consumers/test_end_of_handler", "dashboard/", "hub/http/",
+    "app/", "base/background/test_event_loop", "cli/", "consumers/test_at_random", "consumers/test_crashes",
+    "consumers/test_end_of_handler", "consumers/test_losses", "consumers/test_setbacks",
+    "consumers/test_unfinished_tries", "consumers/test_waits", "dashboard/", "hub/http/", "hub/test_resharding",
     "outbox/recurring/", "outbox/test_backlog", "recovery/", "reshard/", "server/",
 )  # fmt: skip
 """Beginnings of paths whose ``extended`` tests run in the job ``heavy``, to keep ``.ci/run`` under 20 minutes."""
