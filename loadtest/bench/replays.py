@@ -25,7 +25,7 @@ __all__ = ["BENCHMARK"]
 
 _MODES = {"own": None, "shared": False}
 """The consumer's ``own_transaction`` in each mode."""
-_LEAST_RATIO = {"own": 0.25, "shared": 0.35}
+_LEAST_RATIO = {"own": 0.35, "shared": 0.45}
 
 
 class _Round(NamedTuple):
