@@ -52,7 +52,8 @@ Conditions after Redis faults
 ``lost by Redis`` doesn't apply if any of these shows that the reader could have received the event:
 
 - The event was still in Redis after the fault, or was in the backup that Redis restored.
-- The reader received a later event in the same channel that was also sent before the fault.
+- The reader received a later event in the same channel that was also sent before the fault. A recorded event
+  doesn't count if a consumer or webhook may have fetched it from the outbox.
 - The consumer or webhook had acknowledged the event, or the subscription had read past it in its shard.
 
 If the subscription misses an event, its ``on_loss`` callback must be called for that shard before the channel's next

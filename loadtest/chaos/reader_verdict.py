@@ -42,7 +42,9 @@ def verify_consumer(history: History, handled: Handled) -> Iterator[Remark]:
 
     unhandled = {event_id for setback in evidence.setbacks for event_id in setback.unhandled}
     passed = {*evidence.acknowledged.get("consumer", ())} - unhandled
-    for direct, is_got, losses in owed_direct(evidence, arrivals(handled.events), passed):
+    # A recorded event doesn't show how far the consumer had read, because it may have been fetched from the outbox.
+    read = [one for one in arrivals(handled.events) if one.event_id not in evidence.rows]
+    for direct, is_got, losses in owed_direct(evidence, read, passed):
         if not _is_of(handled.stream, direct.channel):
             continue
         excuse = None
@@ -83,7 +85,8 @@ def verify_webhook(history: History, posted: Sequence[str]) -> Iterator[Remark]:
             if event_id not in have:
                 yield Finding("webhook", "stuck", event_id, f"an event of {row} has not reached the backend")
 
-    for direct, is_got, losses in owed_direct(evidence, got, evidence.acknowledged.get("webhook", ())):
+    read = [one for one in got if not _may_have_been_fetched(evidence, one)]
+    for direct, is_got, losses in owed_direct(evidence, read, evidence.acknowledged.get("webhook", ())):
         if not _is_of("room", direct.channel):
             continue
         if not losses:
@@ -92,6 +95,12 @@ def verify_webhook(history: History, posted: Sequence[str]) -> Iterator[Remark]:
             yield Case("webhook", who, direct.event_id, excuse_for_losses(evidence, losses))
         elif not is_got:
             yield Finding("webhook", "stuck", direct.event_id, f"{direct.channel} has not reached the backend")
+
+
+def _may_have_been_fetched(evidence: Evidence, one: Arrival) -> bool:
+    """Return whether the webhook may have fetched an event from the outbox, after Redis had lost its entry."""
+    posted = evidence.first_posted.get(one.event_id)
+    return one.event_id in evidence.rows and posted is not None and bool(evidence.losses_of(one.latest, posted))
 
 
 def _arrivals_at_backend(history: History, first: Iterable[str]) -> Iterator[Arrival]:

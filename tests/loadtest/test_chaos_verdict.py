@@ -118,7 +118,6 @@ def test_each_fault_is_found_once_whatever_happened_to_redis(changes, finding, e
     [
         ({"entries": entries("a b tip c")}, "direct lost tap"),
         ({"heard": got("a b tip c")}, "subscription lost tap"),
-        ({"handled": handled("a b tip c")}, "consumer stuck tap"),
     ],
 )
 def test_a_loss_excuses_a_direct_event_only_if_it_came_before_the_next_entry(changes, finding):
@@ -228,6 +227,20 @@ def test_an_older_event_at_the_webhook_does_not_prove_that_a_direct_one_was_pass
     }
     assert found(**changes, lossy=[restore, flush]) == []
     assert found(**changes, lossy=[restore]) == ["webhook stuck tap"]
+
+
+def test_a_fetched_event_does_not_prove_that_the_consumer_passed_a_direct_one():
+    """Redis loses tap and b. The consumer fetches b from the outbox, with the entry ID that it had before."""
+    changes = {"handled": handled("a b tip c"), "lossy": [(3.2, 3.3)]}
+    assert found(**changes) == []
+    assert found(**changes, acknowledged={"consumer": {"tap"}}) == ["consumer stuck tap"]
+    assert found(**changes | {"lossy": [(1.4, 1.6), (4.4, 4.6)]}) == ["consumer stuck tap"]
+
+
+def test_an_event_at_the_webhook_proves_that_a_direct_one_was_passed_only_if_it_came_before_the_loss():
+    changes = {"posted": ["a", "b", "tip", "c"], "lossy": [(3.2, 3.3)]}
+    assert found(**changes, first_posted={"b": 3.5}) == []
+    assert found(**changes, first_posted={"b": 3.1}) == ["webhook stuck tap"]
 
 
 def test_the_accounts_say_for_each_reader_what_was_judged_and_what_was_excused():
