@@ -23,8 +23,9 @@ def test_dead_letter_stream(relay, stream):
 def test_record_at_commit(relay):
     with pytest.raises(AttributeError, match=r"record_at_commit was removed; call record\(\)"):
         relay.record_at_commit(None, "payouts:1", "sold")
-    with pytest.raises(ImportError, match=r"record_at_commit was removed; call record\(\)"):
-        from zzol_relay.django import record_at_commit  # noqa: F401
+    with pytest.raises(AttributeError, match=r"record_at_commit was removed; call record\(\)"):
+        adapter.record_at_commit("payouts:1", "sold")
+    assert not hasattr(adapter, "record_at_commit")
 
 
 def test_other_unknown_names_get_the_usual_errors(relay):

@@ -52,6 +52,5 @@ __all__ = [
 if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
-        # In "from ... import", Python would replace an AttributeError's message with its own.
-        _removed.refuse_removed(name, ImportError)
+        _removed.refuse_removed(name, AttributeError)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
