@@ -18,6 +18,7 @@ from tests.support.consumers import (
     inbox,
     order,
     record,
+    wait_until_reading,
     write,
 )
 from tests.support.databases import ON_ONE_DATABASE
@@ -208,7 +209,8 @@ def test_a_dead_letter_with_the_entry_id_of_an_earlier_one_is_kept(shop):
     assert here.worker.status().backlog.consumer_dead_letters == {"billing": 2}
 
 
-def test_repaired_events_that_were_applied_dead_or_waiting_for_a_retry(shop, effects):
+@pytest.mark.parametrize("fetches_first", [False, True])
+def test_repaired_events_that_were_applied_dead_or_waiting_for_a_retry(shop, effects, fetches_first):
     here, fixed, calls = shop(), threading.Event(), []
 
     def handle(session, event):
@@ -226,15 +228,19 @@ def test_repaired_events_that_were_applied_dead_or_waiting_for_a_retry(shop, eff
     here.finish()
     assert len(gives_up.facts.of(ConsumerDeadLettered)) == 2
     gives_up.stop()
-    billing = here.consume(handle, retry_delay=3600, retry_delay_max=3600)
+    calls.clear()
+    billing = here.consume(handle, max_attempts=1000, retry_delay=0.2, retry_delay_max=0.2)
     here.record("retried", [1, 2])
     billing.facts.wait_for(ConsumerFailed)
     here.work()
-    calls.clear()
-    fixed.set()
     here.redis.flushall()
+    if fetches_first:
+        wait_until_reading(here.redis)
+    here.work()
+    fixed.set()
+    effects.wait_for(5)
     here.finish()
-    assert calls == [("retried", 1), ("retried", 2)]
+    assert (set(calls[:-1]), calls[-1]) == ({("retried", 1)}, ("retried", 2))
     assert (inbox(here.engine), len(entry_ids(here.redis))) == ({"applied": 5, "dead": 2}, 7)
 
 
