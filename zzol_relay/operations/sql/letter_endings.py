@@ -110,7 +110,9 @@ def _word(state: str) -> str:
 
 def _stored_letters(database: Database, since: datetime, counted_above: int) -> Sequence[Row[Any]]:
     tables = database.tables
-    letters, failures, inbox = tables.inbox_dead_letter, tables.failure, tables.inbox.c
+    letters = tables.inbox_dead_letter
+    failures = tables.failure
+    inbox = tables.inbox.c
     c = letters.c
     same_event = (failures.c.event_id == c.event_id) & (failures.c.consumer == c.consumer)
     # DONE only says that the replay is over. The inbox says how it ended.
@@ -132,7 +134,9 @@ def _stored_letters(database: Database, since: datetime, counted_above: int) -> 
 def _ended_by_jobs(database: Database, since: datetime, counted_above: int) -> Sequence[Row[Any]]:
     """Count the final outcomes of the letters that ``_stored_letters`` leaves out, newest letters first."""
     tables = database.tables
-    jobs, c, letters = tables.job.c, tables.job_item.c, tables.inbox_dead_letter.c
+    jobs = tables.job.c
+    c = tables.job_item.c
+    letters = tables.inbox_dead_letter.c
     chosen = select(jobs.action, c.job_id, c.letter_id, c.letters, c.consumer, c.cause, c.outcome, c.created_at)
     chosen = chosen.where(c.job_id == jobs.id, jobs.active_at >= since, jobs.action.in_(_ACTIONS))
     chosen = chosen.where(c.outcome.in_((Outcome.SUCCEEDED.value, *_OTHER_ENDINGS)))
