@@ -95,6 +95,37 @@ def test_an_application_without_socketio_emits_and_logs_nothing(make_project, sh
     assert "listener" not in caplog.text
 
 
+@pytest.mark.parametrize("shares_socketio", [True, False])
+def test_two_applications_send_each_event_once(make_project, shares_socketio, caplog):
+    project = make_project()
+    admin = project.create_app()
+    if not shares_socketio:
+        project.socketio = SocketIO()
+        project.socketio.on_event("connect", lambda auth: None)
+    site = project.create_app()
+    admin.test_client().get("/")
+    visitor = project.socketio.test_client(site)
+
+    def emit(*names):
+        for name in names:
+            project.commit(site, project.emitter.server_emit, name)
+        project.publish(site)
+        wait_until(lambda: names[-1] in [each["name"] for each in visitor.queue])
+
+    seen_by_site = []
+    with site.app_context():
+        process = project.relay.current._process
+    process.subscribe_in_background("io", lambda stream, entries: seen_by_site.extend(entries), print)
+    emit("first", "second")
+    wait_until(lambda: len(seen_by_site) == 2)
+    with admin.app_context():
+        project.relay.current.stop()
+    emit("without the other application")
+    received = [each["name"] for each in visitor.get_received()]
+    assert received == ["first", "second", "without the other application"]
+    assert "each event twice" not in caplog.text
+
+
 def test_a_client_that_was_connected_before_the_start_gets_what_waits_for_it(make_project):
     """In this order of the extensions, and without a connect handler, only a client's first event starts the relay."""
     project = make_project()

@@ -11,7 +11,7 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sqlalchemy import Engine
@@ -22,6 +22,7 @@ from zzol_relay.app.internals import process_of
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.log import Once, get_logger
 from zzol_relay.base.private_access import call_before_exit, check_exit_hook
+from zzol_relay.base.redis.entry import Entry
 from zzol_relay.flask.contexts import in_app_context
 from zzol_relay.socketio.backlog import without_backlog
 from zzol_relay.subscriptions.subscription import Listener, Loss
@@ -35,7 +36,7 @@ _START_TIMEOUT_SECONDS = 10.0
 """How long a request waits for the relay to start. After that, startup continues in the background."""
 
 _listening: weakref.WeakValueDictionary[tuple[object, ...], Relay] = weakref.WeakValueDictionary()
-"""The relay that most recently started each listener, by process, function and stream. Used to detect duplicates."""
+"""The relay that delivers to each listener or ``SocketIO``, by process, receiver, Redis and stream."""
 
 
 class DeclaredListener(NamedTuple):
@@ -143,28 +144,50 @@ class Lifecycle:
         for declared in self._listeners:
             listener: Listener = in_app_context(self.app, declared.listener)
             socketio = self.app.extensions.get("socketio")
-            if socketio is not None or not declared.is_emitter:
+            if not declared.is_emitter:
                 self._warn_if_duplicate(declared)
+            elif socketio is not None:
+                listener = self._once_per_socketio(socketio, declared.stream, listener)
             is_running_emitter = declared.is_emitter and process.is_running()
             if is_running_emitter and socketio is not None and not _has_earlier_clients(socketio.server):
                 listener = without_backlog(self.relay, declared.stream, listener)
             on_loss = in_app_context(self.app, declared.on_loss)
             process.subscribe_in_background(declared.stream, listener, on_loss, batch=declared.batch)
 
+    def _once_per_socketio(self, socketio: object, stream: str, forward: Listener) -> Listener:
+        """Wrap an emitter's listener, so that only one of the applications that share ``socketio`` forwards to it."""
+        # Claim it now. Otherwise, a later application could take over while our first entries are still on their way.
+        self._claim(socketio, stream)
+
+        def forward_if_ours(name: str, entries: Sequence[Entry]) -> None:
+            if self._claim(socketio, stream):
+                forward(name, entries)
+
+        return forward_if_ours
+
     def _warn_if_duplicate(self, declared: DeclaredListener) -> None:
-        """Warn if another application of this process passes the same entries to the same function."""
-        if not process_of(self.relay).is_running():
-            return
-        settings = self.relay.settings
-        key = (os.getpid(), id(declared.listener), settings.redis_url, settings.key_prefix, declared.stream)
-        other = _listening.setdefault(key, self.relay)
-        if other is not self.relay and process_of(other).is_running():
+        """Warn if another application of this process passes the same entries to the same function.
+
+        Both calls are still made, because the function may act on ``current_app``, for example to clear its cache.
+        """
+        if process_of(self.relay).is_running() and not self._claim(declared.listener, declared.stream):
             _log.warning(
                 "two Flask applications in this process run the same listener, so clients can get each event twice;"
                 " give one of them its own FlaskRelay without listeners",
                 extra={"application": self.app.name, "stream": declared.stream},
             )
+
+    def _claim(self, receiver: object, stream: str) -> bool:
+        """Register our relay as the one that delivers ``stream`` to ``receiver``, unless another running relay is."""
+        settings = self.relay.settings
+        key = (os.getpid(), id(receiver), settings.redis_url, settings.key_prefix, stream)
+        owner = _listening.setdefault(key, self.relay)
+        if owner is self.relay:
+            return True
+        if process_of(owner).is_running():
+            return False
         _listening[key] = self.relay
+        return True
 
 
 def _require_monkey_patching(app: Flask) -> None:
