@@ -22,6 +22,7 @@ from zzol_relay.base.errors import ReshardError
 from zzol_relay.recovery.failover.redis.counters import OriginCounters
 from zzol_relay.recovery.failover.sql.store import TimelineStore
 from zzol_relay.recovery.failover.timeline import OriginCounter
+from zzol_relay.recovery.partners import recent_deployments
 
 pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("relay_tables")]
 
@@ -200,3 +201,36 @@ def test_reshard_refuses_only_a_stream_that_the_other_database_uses(engine, west
     with pytest.raises(ReshardError, match="also publishes to the stream room"):
         east.reshard("room", 2)
     assert east.reshard("news", 2)
+
+
+@pytest.mark.extended
+def test_our_tables_before_they_were_recreated_are_no_other_deployment(sqlite_engine, make_relay):
+    before = make_relay(sqlite_engine, [Stream(name="room")])
+    wait_until_listed(before)
+    _, (listed,) = read_deployments(before._process.redis, "zzol")
+    assert recent_deployments(before._process.redis, before.settings, "new ID", listed.database) == []
+    assert recent_deployments(before._process.redis, before.settings, "new ID", "elsewhere") != []
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("west_is", ["stopped", "quiet", "without its own source", "stopped, and only a reader"])
+def test_reshard_looks_for_any_event_of_the_other_database(west_is, engine, west_engine, make_relay, monkeypatch):
+    west = make_relay(west_engine, source="east" if west_is == "without its own source" else "west")
+    wait_until_listed(west)
+    east = make_relay(engine, [Stream(name="room")], source="east")
+    wait_for_both(east)
+    is_writer = "reader" not in west_is
+    if is_writer:
+        send(west, west_engine, "A", 1)
+        wait_until(lambda: statuses(west_engine) == {"PUBLISHED": 1})
+    if west_is in ("quiet", "stopped, and only a reader"):
+        send(east, engine, "B", *range(201))
+        wait_until(lambda: statuses(engine) == {"PUBLISHED": 201})
+    if "stopped" in west_is:
+        west.stop()
+        monkeypatch.setattr("zzol_relay.recovery.partners.RUNNING_TIMEOUT_SECONDS", 0)
+    if is_writer:
+        with pytest.raises(ReshardError, match="also publishes to the stream room"):
+            east.reshard("room", 2)
+    else:
+        assert east.reshard("room", 2)

@@ -28,7 +28,7 @@ from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.formats import UnknownFormatError
 from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.recovery.moves.current_redis import why_not_current
-from zzol_relay.recovery.partners import has_sent_lately, running_partners, shards_by_deployment
+from zzol_relay.recovery.partners import has_entries, recent_deployments, shards_by_deployment
 from zzol_relay.reshard.drafts import POLL_INTERVAL_SECONDS, Change, Drafts, HasLostOffset, StartAgainError, change_id
 from zzol_relay.reshard.key_prefix import require_key_prefix
 from zzol_relay.reshard.moved_rows import update_moved_rows
@@ -95,17 +95,17 @@ class Resharding:
         The partner's database would keep the old shard count, and we can neither pause the partner nor update its
         outbox rows. A partner that only reads the stream can catch up by running its own resharding afterward.
         """
-        own_id, _ = read_identity(self.database, create=False)
-        for partner in running_partners(self.servers, self.settings, own_id):
+        own_id, own_database = read_identity(self.database, create=False)
+        for partner in recent_deployments(self.servers, self.settings, own_id, own_database):
             if self.stream not in partner.streams:
                 continue
             its_shards = shards_by_deployment(self.servers, self.settings).get(partner.id, {}).get(self.stream)
             keys = stream_keys(self.settings.key_prefix, self.stream, current)
-            if its_shards != self.shards and has_sent_lately(self.servers, partner, keys):
+            if its_shards != self.shards and has_entries(self.servers, self.settings, partner, keys):
                 raise ReshardError(
                     f"another deployment (database {partner.database}) also publishes to the stream {self.stream}, and"
                     " would keep using the old shards. Instead of resharding, declare a new stream with the new shard"
-                    " count in every deployment"
+                    " count in every deployment. If that deployment is gone for good, wait an hour and try again"
                 )
 
     def _require_clock_past_entries(self, current: int) -> None:
