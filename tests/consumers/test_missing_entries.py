@@ -15,7 +15,7 @@ from tests.support.consumer_losses import quick, shop  # noqa: F401 - fixtures
 from tests.support.consumers import KEY, entry_ids, group_is_done, inbox, order, pending, wait_until_reading, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
-from tests.support.releases import PREVIOUS, check_out
+from tests.support.releases import RELEASE_1_11, check_out
 from tests.support.waiting import wait_until
 from zzol_relay import RelayError, RetryLater
 from zzol_relay.app.internals import process_of
@@ -31,7 +31,7 @@ pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("effects", "quick")]
 DELETED = f"{KEY}:group:billing:deleted"
 FETCHING = f"{KEY}:group:billing:fetching"
 TALLY = f"{KEY}:group:billing:tally"
-PREVIOUS_CONSUMER = """
+RELEASE_1_11_CONSUMER = """
 import sys, time
 sys.path.insert(0, sys.argv[3])
 from zzol_relay import Relay, Stream
@@ -320,7 +320,7 @@ def test_what_the_outbox_lacks_is_a_critical_finding(here, effects, was_read):
 
 
 @pytest.mark.parametrize("keep", [0, pytest.param(1, marks=pytest.mark.extended)])
-def test_it_is_also_reported_for_a_group_that_only_the_previous_release_has_read(here, effects, keep):
+def test_it_is_also_reported_for_a_group_that_only_release_1_11_has_read(here, effects, keep):
     here.redis.delete(TALLY)
     here.app.publish_sync(order("B", 1))
     here.record("A", [1, 2])
@@ -382,7 +382,7 @@ def test_republished_events_keep_their_place_and_cause_no_alarm(here, effects, w
 
 
 @pytest.mark.extended
-def test_a_takeover_by_the_previous_release_loses_no_fetched_event(
+def test_a_takeover_by_release_1_11_loses_no_fetched_event(
     here, effects, database_url, redis_server, run_child, tmp_path
 ):
     here.record("A", [1])
@@ -391,8 +391,8 @@ def test_a_takeover_by_the_previous_release_loses_no_fetched_event(
     first = here.consume(postpone)
     wait_until(lambda: here.redis.exists(FETCHING))
     first.stop()
-    check_out(PREVIOUS, tmp_path)
-    child = run_child(PREVIOUS_CONSUMER, database_url, redis_server.url, str(tmp_path))
+    check_out(RELEASE_1_11, tmp_path)
+    child = run_child(RELEASE_1_11_CONSUMER, database_url, redis_server.url, str(tmp_path))
     here.record("B", [2])
     here.finish()
     wait_until(lambda: bookmark(here) > entry_order(entry_ids(here.redis)[-1]))

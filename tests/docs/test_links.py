@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes import ROOT
-from tests.support.releases import PREVIOUS, check_out
+from tests.support.releases import COMPATIBLE, check_out
 
 pytestmark = pytest.mark.docs
 
@@ -61,9 +61,10 @@ def test_every_page_that_is_named_exists():
     assert not broken, "\n".join(broken)
 
 
-def test_what_the_files_of_the_previous_release_name_still_exists(tmp_path):
+@pytest.mark.parametrize("commit", COMPATIBLE)
+def test_what_the_files_of_a_recent_release_name_still_exists(commit, tmp_path):
     """Teams keep the alerts and the other files that ``init`` has written."""
-    check_out(PREVIOUS, tmp_path)
+    check_out(commit, tmp_path)
     shipped = [tmp_path / "docs/alerts.yml", *tmp_path.glob("docs/deploy/*")]
     texts = [file.read_text(encoding="utf-8") for file in shipped]
     named = {(each["path"], each["heading"]) for text in texts for each in ADDRESS.finditer(text)}

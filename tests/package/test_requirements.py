@@ -25,7 +25,7 @@ def test_a_missing_release_fails_only_in_ci_and_says_how_to_fetch_it(expected, t
     subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
     monkeypatch.setattr(releases, "ROOT", tmp_path)
     with pytest.raises(OUTCOMES, match="git fetch --unshallow") as outcome:
-        releases.check_out(releases.PREVIOUS, tmp_path)
+        releases.check_out(releases.COMMITS[-1], tmp_path)
     assert outcome.type is expected
 
 

@@ -19,8 +19,9 @@ COMMITS = (
     "de7ad2b", "6119e17", "3b558b3", "b073249", "1f2fa76", "91bc9ff", "c5905d4", "31f0c7e", "7d525ab",
 )  # fmt: skip
 """The releases after 0.1, oldest first. Release 0.1 and ``676a3a6`` have tests of their own."""
-PREVIOUS = COMMITS[-1]
-"""The newest release, which is the only one that may run beside this code."""
+RELEASE_1_11 = "7d525ab"
+COMPATIBLE = COMMITS[COMMITS.index(RELEASE_1_11) :]
+"""The releases that may run beside this code."""
 NEWER_DEPENDENCIES = Path(sys.prefix) / "for-releases"
 """Earlier releases cannot run with the oldest dependencies of this one. ``make test-oldest`` installs theirs here."""
 

@@ -1,4 +1,4 @@
-"""Seeded models beside the previous release: instances keep their bytes, and each side reads the other's events."""
+"""Seeded models beside release 1.11: instances keep their bytes, and each side reads the other's events."""
 
 import json
 import logging
@@ -10,7 +10,7 @@ import sys
 import pytest
 
 import zzol_relay
-from tests.support.releases import PREVIOUS, check_out
+from tests.support.releases import RELEASE_1_11, check_out
 from tests.typed.random_models import FORMS, Generated
 from zzol_relay import Event, InvalidEventError
 from zzol_relay.base.events.data import encode_data
@@ -42,7 +42,7 @@ def is_readable(types, text):
     return True
 
 
-def run_previous_release(new):
+def run_release_1_11(new):
     """Return, for each case, what this release stores, whether it reads that, and whether it reads ``new``."""
     results = {}
     for name, types, event in cases():
@@ -54,7 +54,7 @@ def run_previous_release(new):
     return results
 
 
-def test_events_are_compatible_with_the_previous_release(tmp_path):
+def test_events_are_compatible_with_release_1_11(tmp_path):
     new = {}
     declarations = {}
     for name, types, event in cases():
@@ -64,7 +64,7 @@ def test_events_are_compatible_with_the_previous_release(tmp_path):
         except InvalidEventError:
             assert int(name.split()[0]) % 2, name
 
-    check_out(PREVIOUS, tmp_path)
+    check_out(RELEASE_1_11, tmp_path)
     env = os.environ | {"PYTHONPATH": str(tmp_path)}
     command = [sys.executable, "-P", __file__]
     package, old = json.loads(subprocess.check_output(command, input=json.dumps(new).encode(), env=env, timeout=100))
@@ -81,4 +81,4 @@ def test_events_are_compatible_with_the_previous_release(tmp_path):
 
 if __name__ == "__main__":
     logging.disable()
-    print(json.dumps([zzol_relay.__file__, run_previous_release(json.load(sys.stdin))]))
+    print(json.dumps([zzol_relay.__file__, run_release_1_11(json.load(sys.stdin))]))

@@ -1,4 +1,4 @@
-"""The same events, handlers and failures have the same results in the previous release and in this version.
+"""The same events, handlers and failures have the same results in release 1.11 and in this version.
 
 Only what the manual promises is compared. So there is no order between channels, and no count of a handler's calls.
 """
@@ -21,7 +21,7 @@ from sqlalchemy import Engine, inspect, text
 from tests.support.consumers import KEY, ORDERS, add_entry, entry_ids, group_info, order, pending, record
 from tests.support.outbox import column, execute
 from tests.support.processes import ROOT, Child
-from tests.support.releases import PREVIOUS, check_out
+from tests.support.releases import RELEASE_1_11, check_out
 from tests.support.waiting import wait_until
 from zzol_relay import Relay
 
@@ -254,7 +254,7 @@ def play(
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
     code = tmp_path_factory.mktemp("release")
-    check_out(PREVIOUS, code)
+    check_out(RELEASE_1_11, code)
     return code
 
 
@@ -268,7 +268,7 @@ def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
     ],
     indirect=["_database_kind"],
 )
-def test_a_consumer_has_the_results_of_the_previous_release(
+def test_a_consumer_has_the_results_of_release_1_11(
     scenario: Scenario, play: Any, released: Path, engine: Engine
 ) -> None:
     expected = play(released, scenario)

@@ -11,11 +11,10 @@ import pytest
 from game_server.rules.settings import EDITION, Rules
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.game import SHARDS, play_to_the_end, playing, prepare, serving, settled, verdict_of
-from tests.support.releases import check_out
+from tests.support.releases import RELEASE_1_11, check_out
 
 pytestmark = [pytest.mark.upgrades, pytest.mark.release, pytest.mark.timeout(180), ON_ONE_DATABASE]
 
-RELEASE_1_11 = "7d525ab"
 KEY = "0123456789abcdef" * 2
 RULES = {
     "score_board": 60,

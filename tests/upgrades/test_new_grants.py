@@ -5,11 +5,10 @@ import subprocess
 
 import pytest
 
-from tests.support.releases import ROOT, require_commit
+from tests.support.releases import RELEASE_1_11, ROOT, require_commit
 
 pytestmark = pytest.mark.upgrades
 
-RELEASE_1_11 = "7d525ab"
 GRANT = re.compile(r"^GRANT ([^;]+?)\s+ON (?:PROCEDURE )?`game`\.(\S+) TO '(\w+)'", re.M)
 
 

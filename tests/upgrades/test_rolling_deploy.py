@@ -1,4 +1,4 @@
-"""A rolling deploy from the previous release and its rollback, with backlogs, dead letters and a client."""
+"""A rolling deploy from a recent release and its rollback, with backlogs, dead letters and a client."""
 
 import asyncio
 import json
@@ -10,7 +10,7 @@ import pytest
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import Peer
 from tests.support.outbox import column, execute
-from tests.support.releases import PREVIOUS, ROOT, check_out
+from tests.support.releases import COMPATIBLE, ROOT, check_out
 from tests.support.streams import check_order, entries, statuses
 from tests.support.waiting import until
 from tests.upgrades.versions import Version
@@ -64,8 +64,9 @@ def by_channel(events):
     return channels
 
 
-async def test_each_event_is_handled_once_and_in_order(tmp_path, engine, redis_server, redis_client, run_child):
-    check_out(PREVIOUS, tmp_path)
+@pytest.mark.parametrize("commit", COMPATIBLE)
+async def test_each_event_is_handled_once_and_in_order(commit, tmp_path, engine, redis_server, redis_client, run_child):
+    check_out(commit, tmp_path)
     servers = {"DATABASE_URL": engine.url.render_as_string(hide_password=False), "ZZOL_REDIS_URL": redis_server.url}
     old = Version(run_child(PEER, "old", PYTHONPATH=str(tmp_path), **servers), tmp_path)
     new = Version(run_child(PEER, "new", PYTHONPATH=str(ROOT), **servers), ROOT)

@@ -1,6 +1,6 @@
 """A release stores one of everything. This version migrates, reads it all, and finishes the work.
 
-Only the previous release keeps running meanwhile.
+Releases from 1.11 on keep running meanwhile.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.hub import Peer
 from tests.support.outbox import column, execute
 from tests.support.procedures import commit_one
-from tests.support.releases import COMMITS, PREVIOUS, ROOT, check_out
+from tests.support.releases import COMMITS, COMPATIBLE, ROOT, check_out
 from tests.support.streams import check_order, entries, statuses
 from tests.support.waiting import wait_until
 from tests.upgrades.versions import Version
@@ -55,8 +55,8 @@ def versions(released, engine, redis_server, run_child):
     return old, new
 
 
-@pytest.mark.parametrize("released", [PREVIOUS], indirect=True)
-def test_everything_is_read_and_finished_beside_the_previous_release(versions, engine, make_relay, redis_client):
+@pytest.mark.parametrize("released", COMPATIBLE, indirect=True)
+def test_everything_is_read_and_finished_beside_a_recent_release(versions, engine, make_relay, redis_client):
     old, new = versions
     entry, first = old("repeat")
     stored = _check_reading(old, new, engine)
@@ -75,7 +75,7 @@ def test_everything_is_read_and_finished_beside_the_previous_release(versions, e
         *(
             pytest.param("mariadb", each, marks=pytest.mark.release)
             for each in COMMITS
-            if each not in (OLDEST, PREVIOUS)
+            if each not in (OLDEST, *COMPATIBLE)
         ),
     ],
     indirect=True,

@@ -10,13 +10,12 @@ import pytest
 
 from tests.support.directives import player
 from tests.support.outbox import column, execute
-from tests.support.releases import ROOT, check_out
+from tests.support.releases import RELEASE_1_11, ROOT, check_out
 from tests.support.waiting import wait_until
 from tests.upgrades.versions import Version
 from zzol_relay import stream_keys
 
 PEER = Path(__file__).with_name("load_peer.py")
-RELEASE_1_11 = "7d525ab"
 MAX_WAIT = 60
 TABLES = (
     "CREATE TABLE sent (event_id CHAR(36) PRIMARY KEY)",
