@@ -1,5 +1,6 @@
 """A relay doesn't work beside a process whose release is older than 1.11."""
 
+from contextlib import suppress
 from unittest import mock
 
 import pytest
@@ -10,7 +11,7 @@ from tests.support.outbox import execute, record
 from tests.support.streams import statuses
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError
-from zzol_relay.base.deployment.old_releases import is_too_old
+from zzol_relay.base.deployment.old_releases import OldReleaseGuard, is_too_old
 from zzol_relay.base.deployment.sql.instances import InstanceStore
 
 pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("relay_tables")]
@@ -53,3 +54,19 @@ def test_a_process_that_starts_later_is_a_critical_finding(engine, make_relay, r
     request.getfixturevalue("old_process")
     (finding,) = [each for each in relay.diagnose() if each.name == "old-release"]
     assert (finding.level, "web-7 (1.10.0)" in finding.problem) == ("critical", True)
+
+
+def test_a_slow_check_does_not_bring_back_a_refusal_that_another_has_lifted(old_process, database):
+    instances = InstanceStore(database)
+    guard = OldReleaseGuard(instances, heartbeat_interval=1)
+    guard.is_pending = True
+    outdated = instances.all()
+
+    def overtaken():
+        with mock.patch.object(InstanceStore, "all", return_value=[]):
+            guard.check()
+        return outdated
+
+    with mock.patch.object(InstanceStore, "all", side_effect=overtaken), suppress(ConfigurationError):
+        guard.check()
+    assert guard.refusal == ""

@@ -39,8 +39,13 @@ class OldReleaseGuard:
         self._heartbeat_interval = heartbeat_interval
         self.is_pending = False
         """Whether the relay has been started, and hasn't passed the check yet."""
-        self.refusal = ""
+        self._refusal = ""
+
+    @property
+    def refusal(self) -> str:
         """Why the last check failed, or an empty string."""
+        # Several threads check, so one with an outdated list of processes can fail after another has passed.
+        return self._refusal if self.is_pending else ""
 
     def check(self) -> None:
         """Raise ``ConfigurationError`` if the check is pending and fails. Database errors propagate."""
@@ -50,12 +55,12 @@ class OldReleaseGuard:
         old = old_processes(running)
         if not old:
             self.is_pending = False
-            self.refusal = ""
+            self._refusal = ""
             return
         more = f" and {len(old) - _MAX_NAMES} more" if len(old) > _MAX_NAMES else ""
-        self.refusal = (
+        self._refusal = reason = (
             f"this release can't run beside processes older than {OLDEST_SUPPORTED}: {', '.join(old[:_MAX_NAMES])}"
             f"{more}; upgrade them to {OLDEST_SUPPORTED} first, or stop them. A process that was killed counts as"
             f" running for at least {heartbeat_timeout(0):g} seconds"
         )
-        raise ConfigurationError(self.refusal)
+        raise ConfigurationError(reason)
