@@ -4,6 +4,7 @@ import asyncio
 import time
 
 import pytest
+from pymysql.cursors import SSCursor
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 
@@ -11,6 +12,7 @@ from tests.support.consumers import FAST, ORDERS, add_numbers, group_is_done, in
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.outbox import column
 from tests.support.waiting import until, wait_until
+from zzol_relay.consumers.sql.idle_limit import IdleLimit
 
 LIMIT = "SELECT @@wait_timeout"
 
@@ -107,3 +109,15 @@ def test_without_pings_the_locks_are_released_and_no_attempt_is_used(
     add_numbers(redis_client, "A", [1])
     wait_until(lambda: group_is_done(redis_client))
     assert (len(connections), inbox(engine), effects.count()) == (2, {"applied": 1}, 1)
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+def test_a_ping_leaves_the_rows_that_the_drivers_own_cursor_streams(engine):
+    with engine.begin() as connection:
+        limit = IdleLimit(connection)
+        assert limit.is_set
+        with SSCursor(connection.connection.driver_connection) as cursor:
+            cursor.execute("SELECT 1 UNION SELECT 2 UNION SELECT 3")
+            limit.ping()
+            assert list(cursor) == [(1,), (2,), (3,)]

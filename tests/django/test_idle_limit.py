@@ -71,16 +71,26 @@ def test_a_handler_runs_on_a_connection_that_a_tracing_library_has_wrapped(proje
 @pytest.mark.slow
 @ON_MYSQLDB_TOO
 @pytest.mark.usefixtures("short_limit")
-@pytest.mark.parametrize("work", ["waits", "streams", "calls a procedure"])
+@pytest.mark.parametrize(
+    "work", ["waits", "streams", "constructs a cursor", "changes the cursor class", "calls a procedure"]
+)
 def test_a_slow_handler_is_not_cut_off(work, project, engine, redis_client):
     project(**OUTBOX)
     execute(engine, f"CREATE PROCEDURE two_results() BEGIN SELECT 0; {THREE_ROWS}; END")
     rows = []
 
+    def open_cursor():
+        if work == "streams":
+            return connection.connection.cursor(streaming_cursor)
+        if work == "constructs a cursor":
+            return streaming_cursor(connection.connection)
+        if work == "changes the cursor class":
+            connection.connection.cursorclass = streaming_cursor
+        return connection.cursor()
+
     def handle(event):
         rows.append("called")
-        opened = connection.cursor() if work != "streams" else connection.connection.cursor(streaming_cursor)
-        with opened as cursor:
+        with open_cursor() as cursor:
             slow_query = f"{THREE_ROWS} FROM DUAL WHERE SLEEP(0.4) = 0"
             cursor.execute("CALL two_results()" if work == "calls a procedure" else slow_query)
             time.sleep(1.5)

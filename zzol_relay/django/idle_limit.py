@@ -2,7 +2,7 @@
 
 Another thread pings that connection while a slow handler runs. To keep a ping from interleaving with the handler's
 statements, the driver's cursors take a lock. The limit is lifted before a statement that can leave results on the
-socket, because a ping would discard them.
+socket, because a ping would discard them. It's also lifted for any cursor that the handler has chosen or constructed.
 """
 
 from __future__ import annotations
@@ -47,9 +47,12 @@ class ThreadIdleLimit:
         self._connection = borrowed.execution_options(**{ONLY_FOR_HANDLERS: True})
         self._limit: IdleLimit | None = None
         self._is_in_handler = False
+        self._is_in_own_cursor = False
+        self._cursor_class = driver.cursorclass
         vars(driver).update(
             {_ATTRIBUTE: self},
             cursor=functools.partial(self._open_cursor, driver.cursor),
+            query=functools.partial(self._query, driver.query),
             ping=functools.partial(self._locked, driver.ping),
             close=functools.partial(self._locked, driver.close),
         )
@@ -81,13 +84,30 @@ class ThreadIdleLimit:
             finally:
                 self.lock.release()
 
-    def before_statement(self, statement: str | bytes) -> None:
+    @contextmanager
+    def executing(self, statement: str | bytes) -> Iterator[None]:
+        """Keep pings away while one of our cursors runs the statement."""
         text = statement if isinstance(statement, str) else statement.decode("latin-1")
-        if self._is_in_handler and _MAY_HAVE_SEVERAL_RESULTS.search(text):
-            self.lift()
+        with self.lock:
+            if self._is_in_handler and _MAY_HAVE_SEVERAL_RESULTS.search(text):
+                self.lift()
+            # These calls can nest, because staged events are written just before a statement.
+            was_in_own_cursor = self._is_in_own_cursor
+            self._is_in_own_cursor = True
+            try:
+                yield
+            finally:
+                self._is_in_own_cursor = was_in_own_cursor
+
+    def _query(self, query: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        """Every cursor sends its statements through this method, even one like ``SSCursor(connection)``."""
+        with self.lock:
+            if self._is_in_handler and not self._is_in_own_cursor:
+                self.lift()
+            return query(*arguments, **keywords)
 
     def _open_cursor(self, open_cursor: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
-        if arguments or keywords:
+        if arguments or keywords or self._driver.cursorclass is not self._cursor_class:
             # The application has chosen a cursor class, which may stream its rows.
             self.lift()
             return open_cursor(*arguments, **keywords)
@@ -108,8 +128,7 @@ def _with_lock(cursor_class: Any) -> Any:
         _zzol_relay_idle_limit: ThreadIdleLimit
 
         def execute(self, query: str | bytes, *arguments: Any, **keywords: Any) -> Any:
-            with self._zzol_relay_idle_limit.lock:
-                self._zzol_relay_idle_limit.before_statement(query)
+            with self._zzol_relay_idle_limit.executing(query):
                 return super().execute(query, *arguments, **keywords)
 
         def callproc(self, *arguments: Any, **keywords: Any) -> Any:

@@ -79,8 +79,7 @@ class CommandHook:
         """Return whether the last command may still fail, like a procedure that has returned only its first result."""
         driver: Any = self._driver()
         if not self._is_mysqlclient:
-            result = driver._result
-            return bool(getattr(result, "has_next", False) or getattr(result, "unbuffered_active", False))
+            return would_discard_results(driver)
         try:
             # Unlike more_results(), this exists in every version, and fails while rows are being streamed.
             return bool(driver.open and driver.next_result() != _NO_MORE_RESULTS)
@@ -139,6 +138,12 @@ def command_hook(connection: Connection) -> CommandHook | None:
         attributes[_HOOK] = _install(inspect.unwrap(driver), connection, adapter)
     hook: CommandHook | None = attributes[_HOOK]
     return hook
+
+
+def would_discard_results(driver: Any) -> bool:
+    """Return whether the driver would drop unread results to send a command. mysqlclient refuses instead."""
+    result = getattr(driver, "_result", None)
+    return bool(getattr(result, "has_next", False) or getattr(result, "unbuffered_active", False))
 
 
 def _is_mysqlclient(driver: object) -> bool:
