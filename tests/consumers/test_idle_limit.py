@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.support.consumers import FAST, ORDERS, add_numbers, group_is_done, inbox, write
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
-from tests.support.outbox import column
+from tests.support.outbox import column, execute
 from tests.support.waiting import until, wait_until
 from zzol_relay.consumers.sql.idle_limit import IdleLimit
 
@@ -44,16 +44,19 @@ def test_the_limit_holds_only_for_handlers(given, expected, engine, make_engine,
 @pytest.mark.slow
 @ON_MYSQLDB_TOO
 @pytest.mark.usefixtures("short_limit")
-@pytest.mark.parametrize("work", ["waits", "streams", "uses the driver"])
-def test_a_slow_handler_is_not_cut_off(work, start_consumer, redis_client, effects):
+@pytest.mark.parametrize("work", ["waits", "streams", "uses the driver", "calls a procedure"])
+def test_a_slow_handler_is_not_cut_off(work, engine, start_consumer, redis_client, effects):
+    query = "SELECT 1 UNION SELECT 2 UNION SELECT 3"
+    execute(engine, f"CREATE PROCEDURE three_rows() {query}")
     rows = []
 
     def handle(session, event):
         rows.append("called")
-        query = "SELECT 1 UNION SELECT 2 UNION SELECT 3"
         if work == "uses the driver":
             result = session.connection().connection.cursor()
             result.execute(f"{query} FROM DUAL WHERE SLEEP(0.4) = 0")
+        elif work == "calls a procedure":
+            result = session.execute(text("CALL three_rows()"))
         else:
             result = session.execute(text(query), execution_options={"yield_per": 1} if work == "streams" else {})
         time.sleep(1.5)

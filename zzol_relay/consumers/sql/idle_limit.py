@@ -14,7 +14,7 @@ from typing import Any
 
 from sqlalchemy import Connection
 
-from zzol_relay.base.database.connections.before_command import would_discard_results
+from zzol_relay.base.database.connections.before_command import would_discard_rows
 from zzol_relay.base.database.connections.limits import ONLY_FOR_HANDLERS
 from zzol_relay.base.database.connections.statement_effects import KEEPALIVE
 from zzol_relay.base.database.sqlalchemy_private import call_at_checkin
@@ -55,7 +55,7 @@ class IdleLimit:
 
     def ping(self) -> None:
         """Restart the server's idle timer, unless the handler is streaming rows on the driver's own connection."""
-        if self.is_set and not would_discard_results(getattr(self._driver, "driver_connection", self._driver)):
+        if self.is_set and not would_discard_rows(getattr(self._driver, "driver_connection", self._driver)):
             self._send(KEEPALIVE)
 
     def _send(self, statement: str) -> None:
