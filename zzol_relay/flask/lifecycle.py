@@ -153,11 +153,12 @@ class Lifecycle:
                 listener = without_backlog(self.relay, declared.stream, listener)
             on_loss = in_app_context(self.app, declared.on_loss)
             process.subscribe_in_background(declared.stream, listener, on_loss, batch=declared.batch)
+            if declared.is_emitter and socketio is not None:
+                # Otherwise, a later application could take over while our first entries are still on their way.
+                self._claim(socketio, declared.stream)
 
     def _once_per_socketio(self, socketio: object, stream: str, forward: Listener) -> Listener:
         """Wrap an emitter's listener, so that only one of the applications that share ``socketio`` forwards to it."""
-        # Claim it now. Otherwise, a later application could take over while our first entries are still on their way.
-        self._claim(socketio, stream)
 
         def forward_if_ours(name: str, entries: Sequence[Entry]) -> None:
             if self._claim(socketio, stream):
