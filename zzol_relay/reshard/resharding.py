@@ -105,7 +105,8 @@ class Resharding:
                 raise ReshardError(
                     f"another deployment (database {partner.database}) also publishes to the stream {self.stream}, and"
                     " would keep using the old shards. Instead of resharding, declare a new stream with the new shard"
-                    " count in every deployment. If that deployment is gone for good, wait an hour and try again"
+                    " count in every deployment. If you have already resharded that database, start its worker first."
+                    " If that deployment is gone for good, wait an hour and try again"
                 )
 
     def _require_clock_past_entries(self, current: int) -> None:
