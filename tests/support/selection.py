@@ -42,12 +42,10 @@ SLOW = (
 """Beginnings of paths. Also slow: tests with the marker, with a Python program of their own, or with more time."""
 SLOW_TIMEOUT = 300
 HEAVY = (
-    "app/", "base/background/test_event_loop", "cli/", "consumers/test_at_random", "consumers/test_crashes",
-    "consumers/test_end_of_handler", "consumers/test_losses", "consumers/test_setbacks",
-    "consumers/test_unfinished_tries", "consumers/test_waits", "dashboard/", "hub/http/", "hub/test_resharding",
-    "outbox/recurring/", "outbox/test_backlog", "recovery/", "reshard/", "server/",
+    "app/", "base/", "cleanup/", "cli/", "consumers/", "dashboard/", "dead_letters/", "django/", "hub/", "operations/",
+    "outbox/", "recovery/", "reshard/", "server/",
 )  # fmt: skip
-"""Beginnings of paths whose ``extended`` tests run in the job ``heavy``, to keep ``.ci/run`` under 20 minutes."""
+"""Folders whose ``extended`` tests run in the job ``heavy``, to keep ``.ci/run`` under 20 minutes."""
 USUAL = {"_database_kind": "mariadb", "engine_driver": "pymysql", "redis_kind": "redis"}
 """A test with another value for one of these fixtures is a variant."""
 
