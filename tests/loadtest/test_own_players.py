@@ -208,7 +208,8 @@ async def test_a_run_without_its_load_fails_and_names_the_line(play, wrong, righ
 
 async def test_a_turn_that_never_ends_fails_the_run_although_the_others_play(play):
     file = f"{PLAYERS}    if player.seat == 1:\n        await asyncio.Future()\nimport asyncio{SOONER}"
-    answer = await play(file)
+    # Polling without a pause, the room sees that the turn has ended before its error arrives.
+    answer = await play(f"{file}room._POLL_INTERVAL_SECONDS = 0\n")
     assert (answer.code, answer.json["exact"]) == (1, False), answer.err
     assert '"players.py", line 19, in play' in answer.json["traceback"]
     assert "play() did not finish within 6 s" in answer.json["traceback"]

@@ -62,6 +62,7 @@ class Room:
         self._script = script
         self._turn_began: dict[int, float] = {}
         """The start time of each seat's current turn."""
+        self._has_script_error = False
         self._load_began = math.inf
         self._planned_until = math.inf
         """When the load ends. Later turns don't count as planned; they only help the turns in progress to finish."""
@@ -116,8 +117,9 @@ class Room:
                     self._planned_until = math.inf
                     await may_finish.wait()
                     self._planned_until = time.monotonic()
-            # This loop terminates because every turn has a time limit.
-            while any(began < self._planned_until for began in self.open_turns):
+            # This loop terminates because every turn has a time limit. After a script error, the task group ends it:
+            # canceling the players now could discard that error.
+            while self._has_script_error or any(began < self._planned_until for began in self.open_turns):
                 await asyncio.sleep(_POLL_INTERVAL_SECONDS)
             for seat in player_tasks:
                 seat.cancel()
@@ -204,6 +206,7 @@ class Room:
             uncaught = _flattened(error)
             cause = _cause_among(uncaught)
             if not isinstance(cause, RefusedError | ConnectionError | TimeoutError):
+                self._has_script_error = True
                 raise ScriptError(self._script.traceback(error)) from None
             text = f"{self._script.location(cause)}: {str(cause) or type(cause).__name__}"
             self._meter.record_error(text, is_refusal=is_refusal(cause))
