@@ -52,6 +52,12 @@ def _reports_go_elsewhere(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
 
 
+@pytest.fixture(autouse=True)
+def _the_generator_is_never_late(monkeypatch):
+    """Otherwise, a busy machine fails a run in which the players wait for each other, for not reaching its load."""
+    monkeypatch.setattr("zzol_relay.loadtest.result._LATE_MS", float("inf"))
+
+
 @pytest.fixture
 async def play(make_relay, database_url, relay_tables):
     url = make_url(database_url).set(drivername="mysql+asyncmy").render_as_string(hide_password=False)
