@@ -65,6 +65,8 @@ function arriving() {
 }
 
 function render() {
+  // Read this first: a pause that ends halfway through would otherwise leave the controls disabled.
+  const wasPaused = game.pausedFor > 0;
   const [key, make] = screenOf(game.room);
   code.hidden = !game.room;
   code.textContent = game.room?.code ?? "";
@@ -88,7 +90,7 @@ function render() {
   shown.update?.(game.room);
   showState(game);
   clearTimeout(countdown);
-  if (game.pausedFor) countdown = setTimeout(render, game.pausedFor % 1000 + 1);
+  if (wasPaused || game.pausedFor) countdown = setTimeout(render, game.pausedFor % 1000 + 1);
 }
 
 function show(room) {

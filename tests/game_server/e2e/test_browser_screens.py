@@ -334,6 +334,35 @@ async def test_the_page_shows_while_redis_is_away(browser):
     assert await stage.page.is_hidden("#trouble")
 
 
+async def test_the_cards_are_enabled_if_a_pause_ends_while_they_are_drawn(browser):
+    stage = await Stage.open(browser, "phone")
+    play = picking()
+    await stage.show(play, "p0")
+    await stage.page.wait_for_selector(".playing:enabled")
+    # The clocks jump past the end of the pause as soon as the first card has been disabled.
+    await stage.page.evaluate(
+        """() => {
+            const card = document.querySelector(".playing"), label = card.setAttribute;
+            card.setAttribute = (...attribute) => {
+                label.apply(card, attribute);
+                if (!card.disabled) return;
+                delete card.setAttribute;
+                for (const clock of [Date, performance]) {
+                    const now = clock.now.bind(clock);
+                    clock.now = () => now() + 15000;
+                }
+                window.hasJumped = true;
+            };
+        }"""
+    )
+    play.outage(10_000)
+    play.act("player.disconnected", "p3")
+    stage.tell(play, "room.resuming")
+    await stage.page.wait_for_function("() => window.hasJumped")
+    await stage.page.wait_for_selector(".playing:first-of-type:enabled", timeout=10_000)
+    assert not stage.problems
+
+
 async def test_who_pays_is_shown_when_the_wheel_stands_still(browser):
     """Players who load the page later see it at once."""
     stage = await Stage.open(browser, "phone", reduced_motion="no-preference")
