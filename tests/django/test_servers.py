@@ -21,6 +21,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.release, ON_ONE_DATABASE, pyt
 APPLICATION = """
 import logging
 import os
+import sys
+import threading
 
 from django.core.asgi import get_asgi_application
 from django.core.wsgi import get_wsgi_application
@@ -32,6 +34,9 @@ logging.basicConfig(level="INFO", format="%(process)d %(message)s")
 wsgi, asgi = get_wsgi_application(), get_asgi_application()
 # The worst case for a server that forks afterwards: the relay is used before.
 transaction.atomic(record)("room:loaded", "t")
+if "uwsgi" in sys.modules:
+    # A worker would hang if it were forked while another thread holds the GIL.
+    assert threading.active_count() == 1, threading.enumerate()
 connection.close()
 
 if "CELERY_BROKER_URL" in os.environ:

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import concurrent.futures.thread
 import os
-import sys
 import threading
 import weakref
 from typing import Protocol
 
+from zzol_relay.base.background.uwsgi import uwsgi_will_fork
 from zzol_relay.base.log import get_logger
 
 _log = get_logger("zzol_relay")
@@ -61,18 +61,8 @@ def reset_if_patched(relay: Resettable) -> None:
 
 
 def warn_if_uwsgi_will_fork() -> None:
-    """Warn if uWSGI is going to fork this process. Call this before starting a relay.
-
-    uWSGI doesn't run Python's fork hooks, so its workers could inherit locks held by the relay's threads.
-    """
-    uwsgi = sys.modules.get("uwsgi")
-    # An application may have a module of its own with this name.
-    if uwsgi is None or not hasattr(uwsgi, "masterpid"):
-        return
-    master = uwsgi.masterpid()
-    # Without --master, the first process forks the others, and then becomes a worker itself.
-    forks_without_master = not master and uwsgi.numproc > 1 and uwsgi.worker_id() == 0
-    if master == os.getpid() or forks_without_master:
+    """Warn if uWSGI is going to fork this process. Call this before starting a relay."""
+    if uwsgi_will_fork():
         _log.warning(
             "the relay is started in uWSGI's master, so uWSGI's workers can hang; start it in uwsgi.post_fork_hook,"
             " or use --lazy-apps"

@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from redis.exceptions import RedisError
 
+from zzol_relay.base.background.uwsgi import uwsgi_will_fork
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.redis.connections.cluster import Servers
 
@@ -37,7 +38,8 @@ class HintSender:
 
     def send(self) -> None:
         """Ask for a hint to be sent. Never blocks."""
-        if time.monotonic() < self._not_before:
+        # uWSGI's master must have no threads, so its events wait for the waker's next look.
+        if time.monotonic() < self._not_before or uwsgi_will_fork():
             return
         with self._lock:
             self._is_wanted = True
