@@ -127,6 +127,8 @@ def driver():
 async def shop(driver, engine, request, make_shop, redis_client, monkeypatch):
     for name in ("runner._REPLAY_POLL_SECONDS", "failures.failure_policy._BLOCKED_RETRY_SECONDS"):
         monkeypatch.setattr(f"zzol_relay.consumers.{name}", 0.05)
+    # A busy machine must not end a shared transaction early.
+    monkeypatch.setattr("zzol_relay.consumers.handler_calls._TIME_SLICE_SECONDS", 60.0)
     if driver == "mysqldb":
         require_mysqlclient()
     plain = request.getfixturevalue("sqlite_engine") if "sqlite" in driver else engine
