@@ -117,7 +117,7 @@ class Operator:
     def _change_shards(self, stream: str) -> None:
         shards = self._shards[stream]
         # Increase the timeout on retries: on a busy machine, the consumer needs a longer pause to catch up.
-        timeouts = itertools.chain((8.0, 16.0), itertools.repeat(30.0))
+        timeouts = itertools.chain((8.0, 16.0, 30.0, 60.0), itertools.repeat(120.0))
         moving: list[float] = []
 
         def progress(line: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import bisect
 import collections
 import contextlib
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -23,6 +24,8 @@ from zzol_relay.base.redis.connections.cluster import Servers
 __all__ = ["RedisScanner"]
 
 _SCAN_INTERVAL_SECONDS = 1.5
+_SWITCH_INTERVAL_SECONDS = 0.0002
+"""The proxies to both servers run in this process. With Python's default, a scan would delay each packet by 5 ms."""
 _GROUPS = """
 if redis.call('EXISTS', KEYS[1]) == 0 then return {} end
 local groups = {}
@@ -87,9 +90,15 @@ class RedisScanner:
         stop = threading.Event()
 
         def watch() -> None:
-            while not stop.wait(_SCAN_INTERVAL_SECONDS):
+            seconds = 0.0
+            # Rest for as long as the scan took. Otherwise, a backlog slows the consumers that should clear it.
+            while not stop.wait(max(_SCAN_INTERVAL_SECONDS, seconds)):
+                began = time.monotonic()
                 self.scan()
+                seconds = time.monotonic() - began
 
+        switch_interval = sys.getswitchinterval()
+        sys.setswitchinterval(_SWITCH_INTERVAL_SECONDS)
         thread = threading.Thread(target=watch, name="watch-streams", daemon=True)
         thread.start()
         try:
@@ -97,6 +106,7 @@ class RedisScanner:
         finally:
             stop.set()
             thread.join()
+            sys.setswitchinterval(switch_interval)
 
     def scan(self) -> None:
         """Read all shards once, skipping any Redis that doesn't respond. Thread-safe."""
