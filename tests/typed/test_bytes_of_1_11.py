@@ -10,7 +10,7 @@ import sys
 import pytest
 
 import zzol_relay
-from tests.support.releases import RELEASE_1_11, check_out
+from tests.support import releases
 from tests.typed.random_models import FORMS, Generated
 from zzol_relay import Event, InvalidEventError
 from zzol_relay.base.events.data import encode_data
@@ -64,7 +64,7 @@ def test_events_are_compatible_with_release_1_11(tmp_path):
         except InvalidEventError:
             assert int(name.split()[0]) % 2, name
 
-    check_out(RELEASE_1_11, tmp_path)
+    releases.check_out(releases.RELEASE_1_11, tmp_path)
     env = os.environ | {"PYTHONPATH": str(tmp_path)}
     command = [sys.executable, "-P", __file__]
     package, old = json.loads(subprocess.check_output(command, input=json.dumps(new).encode(), env=env, timeout=100))
