@@ -4,7 +4,6 @@ import asyncio
 import time
 
 import pytest
-from pymysql.cursors import SSCursor
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 
@@ -12,7 +11,6 @@ from tests.support.consumers import FAST, ORDERS, add_numbers, group_is_done, in
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.waiting import until, wait_until
-from zzol_relay.consumers.sql.idle_limit import IdleLimit
 
 LIMIT = "SELECT @@wait_timeout"
 
@@ -44,23 +42,30 @@ def test_the_limit_holds_only_for_handlers(given, expected, engine, make_engine,
 @pytest.mark.slow
 @ON_MYSQLDB_TOO
 @pytest.mark.usefixtures("short_limit")
-@pytest.mark.parametrize("work", ["waits", "streams", "uses the driver", "calls a procedure"])
+@pytest.mark.parametrize(
+    "work", ["waits", "streams", "uses the driver", "bypasses the pool", "constructs a cursor", "calls a procedure"]
+)
 def test_a_slow_handler_is_not_cut_off(work, engine, start_consumer, redis_client, effects):
     query = "SELECT 1 UNION SELECT 2 UNION SELECT 3"
     execute(engine, f"CREATE PROCEDURE three_rows() {query}")
     rows = []
+    cursors = {
+        "uses the driver": lambda pooled: pooled.cursor(),
+        "bypasses the pool": lambda pooled: pooled.driver_connection.cursor(),
+        "constructs a cursor": lambda pooled: engine.dialect.loaded_dbapi.cursors.SSCursor(pooled.driver_connection),
+    }
 
     def handle(session, event):
         rows.append("called")
-        if work == "uses the driver":
-            result = session.connection().connection.cursor()
+        if work in cursors:
+            result = cursors[work](session.connection().connection)
             result.execute(f"{query} FROM DUAL WHERE SLEEP(0.4) = 0")
         elif work == "calls a procedure":
             result = session.execute(text("CALL three_rows()"))
         else:
             result = session.execute(text(query), execution_options={"yield_per": 1} if work == "streams" else {})
         time.sleep(1.5)
-        rows.extend(row[0] for row in result)
+        rows.extend(row[0] for row in result.fetchall())
         write(session, event)
 
     start_consumer(handle)
@@ -114,13 +119,57 @@ def test_without_pings_the_locks_are_released_and_no_attempt_is_used(
     assert (len(connections), inbox(engine), effects.count()) == (2, {"applied": 1}, 1)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @ON_ONE_DATABASE
-def test_a_ping_leaves_the_rows_that_the_drivers_own_cursor_streams(engine):
-    with engine.begin() as connection:
-        limit = IdleLimit(connection)
-        assert limit.is_set
-        with SSCursor(connection.connection.driver_connection) as cursor:
-            cursor.execute("SELECT 1 UNION SELECT 2 UNION SELECT 3")
-            limit.ping()
-            assert list(cursor) == [(1,), (2,), (3,)]
+@pytest.mark.usefixtures("short_limit")
+@pytest.mark.parametrize("driver", ["asyncmy", "aiomysql"])
+@pytest.mark.parametrize("through", ["the driver", "the adapter"])
+async def test_no_ping_disturbs_a_statement_on_an_async_driver(
+    driver, through, make_relay, engine, redis_client, effects
+):
+    async_engine = create_async_engine(engine.url.set(drivername=f"mysql+{driver}"))
+    relay = make_relay(async_engine, [ORDERS], start=False, **FAST)
+    query = "SELECT @@wait_timeout, SLEEP(0.5)"
+    rows = []
+
+    def use_adapter(session):
+        cursor = session.connection().connection.dbapi_connection.cursor()
+        cursor.execute(query)
+        return cursor.fetchall()
+
+    @relay.consumer("billing", stream="orders")
+    async def handle(session, event):
+        rows.append("called")
+        if through == "the adapter":
+            rows.extend(await session.run_sync(use_adapter))
+        else:
+            pooled = await (await session.connection()).get_raw_connection()
+            async with pooled.driver_connection.cursor() as cursor:
+                await cursor.execute(query)
+                rows.extend(await cursor.fetchall())
+        await session.run_sync(write, event)
+
+    add_numbers(redis_client, "A", [1])
+    async with relay:
+        await until(effects.count)
+    await async_engine.dispose()
+    assert rows == ["called", (column(engine, LIMIT)[0], 0)]
+
+
+@ON_ONE_DATABASE
+@pytest.mark.usefixtures("relay_tables")
+@pytest.mark.parametrize("first", ["record", "the driver"])
+def test_a_handler_can_record_beside_a_statement_on_the_driver(first, engine, start_consumer, redis_client):
+    relays = []
+
+    def handle(session, event):
+        if first == "record":
+            relays[0].record(session, event.reply("first", channel="orders:B"))
+        session.connection().connection.driver_connection.cursor().execute("DO 1")
+        relays[0].record(session, event.reply("last", channel="orders:B"))
+
+    relays.append(start_consumer(handle, max_attempts=1, declare={"types": ["order.paid"]}))
+    add_numbers(redis_client, "A", [1, 2])
+    wait_until(lambda: inbox(engine) == {"applied": 2})
+    recorded = column(engine, "SELECT event_type FROM zzol_outbox_event ORDER BY id")
+    assert recorded == (["first", "last"] if first == "record" else ["last"]) * 2

@@ -9,12 +9,14 @@
 
 from __future__ import annotations
 
+import weakref
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
 from sqlalchemy import Connection
 
-from zzol_relay.base.database.connections.before_command import would_discard_rows
+from zzol_relay.base.database.connections.before_command import Work, command_hook
 from zzol_relay.base.database.connections.limits import ONLY_FOR_HANDLERS
 from zzol_relay.base.database.connections.statement_effects import KEEPALIVE
 from zzol_relay.base.database.sqlalchemy_private import call_at_checkin
@@ -24,6 +26,7 @@ IDLE_LIMIT_SECONDS = 600
 
 _ORIGINAL = "zzol_relay.wait_timeout"
 _IS_SET = "zzol_relay.has_idle_limit"
+_WATCH = "zzol_relay.command_watch"
 
 
 class IdleLimit:
@@ -48,22 +51,48 @@ class IdleLimit:
     def is_set(self) -> bool:
         return _IS_SET in self._info
 
-    def lift(self) -> None:
-        """Restore the connection's own ``wait_timeout``."""
+    def lift(self, through: Connection | None = None) -> None:
+        """Restore the connection's own ``wait_timeout``. A command hook must send this ``through`` its connection."""
         if self._info.pop(_IS_SET, False):
-            self._send(f"SET SESSION wait_timeout = {self._info[_ORIGINAL]}")
+            driver = self._driver if through is None else through.connection.dbapi_connection
+            self._send(driver, f"SET SESSION wait_timeout = {self._info[_ORIGINAL]}")
 
     def ping(self) -> None:
-        """Restart the server's idle timer, unless the handler is streaming rows on the driver's own connection."""
-        if self.is_set and not would_discard_rows(getattr(self._driver, "driver_connection", self._driver)):
-            self._send(KEEPALIVE)
+        """Restart the server's idle timer."""
+        if self.is_set:
+            self._send(self._driver, KEEPALIVE)
 
-    def _send(self, statement: str) -> None:
+    def _send(self, driver: Any, statement: str) -> None:
         # These statements fail only if the connection is lost, which its next user will notice.
         with suppress(self._driver_error):
-            cursor = self._driver.cursor()
+            cursor = driver.cursor()
             cursor.execute(statement)
             cursor.close()
+
+
+class _CommandWatch:
+    """Stays with its connection, because another thread may be using that by the time a transaction has ended."""
+
+    rank = "~"
+    """After the pending events, whose listener then knows that it is in the middle of a command."""
+    listener: weakref.WeakMethod[Callable[[str | bytes], Work | None]]
+
+    def before_command(self, sql: str | bytes) -> Work | None:
+        listener = self.listener()
+        return None if listener is None else listener(sql)
+
+
+def watch_commands(connection: Connection, listener: Callable[[str | bytes], Work | None]) -> bool:
+    """Tell a method, instead of the previous one, about the driver's commands. Return False if that's impossible."""
+    hook = command_hook(connection)
+    if hook is None:
+        return False
+    is_new = _WATCH not in connection.info
+    watch = connection.info.setdefault(_WATCH, _CommandWatch())
+    watch.listener = weakref.WeakMethod(listener)
+    if is_new:
+        hook.add(watch)
+    return True
 
 
 def _has_unbuffered_cursors(connection: Connection) -> bool:

@@ -18,10 +18,12 @@ from sqlalchemy import Connection, CursorResult, TextClause
 from sqlalchemy.exc import DBAPIError, PendingRollbackError
 from sqlalchemy.orm import Session, SessionTransaction
 
+from zzol_relay.base.database.connections.before_command import Work
 from zzol_relay.base.database.connections.errors import ConnectionLostError, RolledBackError, is_retryable
+from zzol_relay.base.database.connections.statement_effects import Effect, effect_of
 from zzol_relay.base.database.connections.tcp_limits import Interrupter
 from zzol_relay.consumers.sql.committing_statements import refuse_commit
-from zzol_relay.consumers.sql.idle_limit import IdleLimit
+from zzol_relay.consumers.sql.idle_limit import IdleLimit, watch_commands
 from zzol_relay.consumers.transactions.cursors import BufferedCursor, GuardedCursor, StreamCursor, is_stream
 from zzol_relay.consumers.transactions.gate import Gate, State, StillInUseError
 from zzol_relay.consumers.transactions.late_use import (
@@ -68,6 +70,8 @@ class SessionGuard:
         self._session = weakref.ref(session)
         vars(session)["_zzol_relay_guard"] = self
         self._idle_limit = IdleLimit(connection)
+        if self._idle_limit.is_set and not watch_commands(connection, self._before_command):
+            self._idle_limit.lift()
         if self._idle_limit.is_set:
             self._pooled = connection.connection
             vars(self._pooled)["cursor"] = functools.partial(self._open_cursor, self._pooled.cursor)
@@ -109,10 +113,21 @@ class SessionGuard:
     def _open_cursor(self, open_cursor: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Lift the limit before the handler gets a stream or a driver's cursor, since a ping could disturb those."""
         is_streamed_or_raw = arguments or keywords or not self._running_statements
-        if self._idle_limit is not None and self.gate.state is State.OPEN and is_streamed_or_raw:
-            with self._one_statement:
-                self._idle_limit.lift()
+        if self.gate.state is State.OPEN and is_streamed_or_raw:
+            self._lift_limit()
         return open_cursor(*arguments, **keywords)
+
+    def _before_command(self, sql: str | bytes) -> Work | None:
+        """Also lift the limit before the handler sends a command on the driver's own connection."""
+        if self._running_statements or self.gate.state is not State.OPEN or self._idle_limit is None:
+            return None
+        # Our own ping has no effect.
+        return self._lift_limit if self._idle_limit.is_set and effect_of(sql) is not Effect.NONE else None
+
+    def _lift_limit(self, through: Connection | None = None) -> None:
+        if self._idle_limit is not None:
+            with self._one_statement:
+                self._idle_limit.lift(through)
 
     # The end of a handler
 

@@ -79,7 +79,8 @@ class CommandHook:
         """Return whether the last command may still fail, like a procedure that has returned only its first result."""
         driver: Any = self._driver()
         if not self._is_mysqlclient:
-            return bool(getattr(driver._result, "has_next", False)) or would_discard_rows(driver)
+            result = driver._result
+            return bool(getattr(result, "has_next", False) or getattr(result, "unbuffered_active", False))
         try:
             # Unlike more_results(), this exists in every version, and fails while rows are being streamed.
             return bool(driver.open and driver.next_result() != _NO_MORE_RESULTS)
@@ -138,11 +139,6 @@ def command_hook(connection: Connection) -> CommandHook | None:
         attributes[_HOOK] = _install(inspect.unwrap(driver), connection, adapter)
     hook: CommandHook | None = attributes[_HOOK]
     return hook
-
-
-def would_discard_rows(driver: Any) -> bool:
-    """Return whether the driver would drop streamed rows to send a command. mysqlclient refuses instead."""
-    return bool(getattr(getattr(driver, "_result", None), "unbuffered_active", False))
 
 
 def _is_mysqlclient(driver: object) -> bool:
