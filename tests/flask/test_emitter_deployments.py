@@ -1,5 +1,8 @@
 """``Emitter`` with a running relay: after a restart, and in applications without Socket.IO."""
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 from flask import Flask
 from flask_socketio import SocketIO, join_room
@@ -124,6 +127,33 @@ def test_two_applications_send_each_event_once(make_project, shares_socketio, ca
     received = [each["name"] for each in visitor.get_received()]
     assert received == ["first", "second", "without the other application"]
     assert "each event twice" not in caplog.text
+
+
+def test_an_application_that_is_still_subscribing_holds_up_no_other(make_project, monkeypatch):
+    project = make_project()
+    admin, site = project.create_app(), project.create_app()
+    with admin.app_context():
+        process = project.relay.current._process
+    is_subscribing, may_subscribe = threading.Event(), threading.Event()
+    subscribe = process.subscribe_in_background
+
+    def subscribe_slowly(*arguments, **keywords):
+        is_subscribing.set()
+        may_subscribe.wait(30)
+        subscribe(*arguments, **keywords)
+
+    monkeypatch.setattr(process, "subscribe_in_background", subscribe_slowly)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(admin.test_client().get, "/")
+        try:
+            assert is_subscribing.wait(30)
+            visitor = project.socketio.test_client(site)
+            project.commit(site, project.emitter.server_emit, "meanwhile")
+            project.publish(site)
+            wait_until(lambda: visitor.queue)
+        finally:
+            may_subscribe.set()
+    assert [each["name"] for each in visitor.get_received()] == ["meanwhile"]
 
 
 def test_a_client_that_was_connected_before_the_start_gets_what_waits_for_it(make_project):
