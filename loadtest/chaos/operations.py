@@ -124,6 +124,9 @@ class Operator:
             self._log.write(line)
             if line.startswith("moving "):
                 moving.append(time.time())
+            elif line.startswith("Redis has lost the") and not moving:
+                # A setback has undone the end of the previous resharding, so its switch has lasted until now.
+                moving.extend([since for name, since, _ in self.reshards if name == stream][-1:])
 
         self._retry(
             f"reshard {stream} {shards}",
