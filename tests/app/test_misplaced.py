@@ -5,6 +5,7 @@ import types
 
 import pytest
 
+from tests.support.databases import ON_ONE_DATABASE
 from tests.support.requirements import require_module
 from zzol_relay.embedded.process import free_port
 
@@ -45,6 +46,8 @@ import os, threading
 from sqlalchemy import create_engine
 from zzol_relay import BrokerUnavailableError, Relay, Stream
 
+started = []
+threading.Thread.start = lambda thread: started.append(thread.name)
 engine = create_engine(os.environ["DATABASE"])
 relay = Relay(engine, [Stream(name="room")])
 with relay.begin(engine) as connection:
@@ -52,23 +55,23 @@ with relay.begin(engine) as connection:
 try:
     relay.publish_sync("room:A", "direct")
 except BrokerUnavailableError:
-    print([thread.name for thread in threading.enumerate()], flush=True)
+    print("started:", started, flush=True)
 os._exit(0)
 """
 
 
 @pytest.mark.extended
-def test_uwsgis_master_starts_no_thread_while_redis_is_down(run_child, sqlite_engine, tmp_path):
+@ON_ONE_DATABASE
+@pytest.mark.usefixtures("relay_tables")
+def test_uwsgis_master_starts_no_thread_while_redis_is_down(run_child, database_url, tmp_path):
     require_module("pyuwsgi")
     application = tmp_path / "application.py"
     application.write_text(RECORD_WITHOUT_REDIS)
     arguments = ["--http-socket", "127.0.0.1:0", "--wsgi-file", str(application), "--master", "--need-app"]
-    child = run_child(
-        UWSGI, *arguments, DATABASE=str(sqlite_engine.url), ZZOL_REDIS_URL=f"redis://127.0.0.1:{free_port()}"
-    )
+    child = run_child(UWSGI, *arguments, DATABASE=database_url, ZZOL_REDIS_URL=f"redis://127.0.0.1:{free_port()}")
     child.output(60)
     # uWSGI redirects sys.stdout.
-    assert "['MainThread']" in child.errors
+    assert "started: []" in child.errors
 
 
 SPOOLER = types.SimpleNamespace(worker_id=lambda: 0, mule_id=lambda: 0, masterpid=lambda: 1, numproc=4)
