@@ -66,11 +66,16 @@ class Loss(NamedTuple):
 
 
 class Reshard(NamedTuple):
-    """A resharding operation. It started moving entries at ``began``, and the command had finished by ``over``."""
+    """A resharding operation. It started moving entries at ``began``, and the command had finished by ``over``.
+
+    If a setback undid its last steps, and a later command found that Redis had lost the moved entries in the meantime,
+    ``lost_by`` is the time of that report.
+    """
 
     stream: str
     began: float
     over: float
+    lost_by: float = 0.0
 
 
 class Scheduled(NamedTuple):
@@ -336,7 +341,7 @@ class Evidence:
         sent = time_of(entry_id)
         stream = channel.partition(":")[0]
         moved_by = [one for one in self.reshards if one.stream == stream and sent < one.over]
-        has_met_a_loss = any(during(self.lossy, max(one.began, sent), one.over) for one in moved_by)
+        has_met_a_loss = any(during(self.lossy, max(one.began, sent), max(one.over, one.lost_by)) for one in moved_by)
         return has_met_a_loss and not self._would_leave_a_hole(channel, entry_id)
 
     def _would_leave_a_hole(self, channel: str, entry_id: str) -> bool:

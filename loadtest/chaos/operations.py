@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 import msgspec
 from sqlalchemy.exc import SQLAlchemyError
 
+from loadtest.chaos.facts import Reshard
 from loadtest.chaos.shared import DURABLE, MAX_SHARDS, ActionLog
 from zzol_relay import Relay, RelayError, Settings, Stream
 from zzol_relay.base.deployment.pauses import PauseKind
@@ -41,8 +42,7 @@ class Operator:
         self._shards = {stream.name: stream.shards for stream in streams}
         self._deadline = math.inf
         self._paused: set[PauseKind] = set()
-        self.reshards: list[tuple[str, float, float]] = []
-        """A (stream, start, end) tuple for each resharding operation, covering the time it spent moving entries."""
+        self.reshards: list[Reshard] = []
         self.actions: dict[str, Callable[[float], None]] = {
             "pause-consumer": lambda seconds: self._pause("consumer", "chaos", seconds),
             "pause-room": lambda seconds: self._pause("stream", "room", seconds),
@@ -125,14 +125,14 @@ class Operator:
             if line.startswith("moving "):
                 moving.append(time.time())
             elif line.startswith("Redis has lost the") and not moving:
-                # A setback has undone the end of the previous resharding, so its switch has lasted until now.
-                moving.extend([since for name, since, _ in self.reshards if name == stream][-1:])
+                for index in [index for index, one in enumerate(self.reshards) if one.stream == stream][-1:]:
+                    self.reshards[index] = self.reshards[index]._replace(lost_by=time.time())
 
         self._retry(
             f"reshard {stream} {shards}",
             lambda relay: relay.reshard(stream, shards, timeout=next(timeouts), progress=progress),
         )
-        self.reshards += [(stream, since, time.time()) for since in moving[:1]]
+        self.reshards += [Reshard(stream, since, time.time()) for since in moving[:1]]
 
     def _retry(self, what: str, command: Callable[[Relay], object]) -> None:
         while True:

@@ -35,7 +35,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from loadtest.chaos.accounts import Account, Topic, coverage_gaps
 from loadtest.chaos.evidence import collect, count_actions
-from loadtest.chaos.facts import Evidence, Finding, Period, Reshard, during, settled_at
+from loadtest.chaos.facts import Evidence, Finding, Period, during, settled_at
 from loadtest.chaos.operations import UNDONE, Operator
 from loadtest.chaos.plan import DEPLOYS, MISTAKES, SETBACKS, SILENCES, UNDOING, Plan, operations, schedule
 from loadtest.chaos.shared import CALM, DURABLE, GENTLE, ActionLog, streams
@@ -419,7 +419,7 @@ def _gather(
         acknowledged={"consumer": scanner.acknowledged["chaos"], "webhook": scanner.acknowledged["chaos-webhook"]},
         copies=_copies(happened),
         kept_from=kept_from,
-        reshards=[Reshard(*one) for one in operator.reshards],
+        reshards=operator.reshards.copy(),
         alerts=alerts,
         notices=notices,
         lossy=lossy,

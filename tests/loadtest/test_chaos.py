@@ -80,10 +80,10 @@ def test_a_resharding_that_a_setback_reopened_lasts_until_it_is_finished(has_los
     settings = Settings(database_url=f"sqlite:///{tmp_path}/unused.db")
     operator = Operator(settings, [Stream(name="chat")], ActionLog(tmp_path / "log"), 0)
     operator.actions["reshard-chat"](0)
-    ((_, began, over),) = operator.reshards
+    (first,) = operator.reshards
     operator.change_shards_again()
-    stream, since, until = operator.reshards[-1]
-    assert (stream, since, until > over) == ("chat", began, has_lost)
+    (last,) = operator.reshards
+    assert (last.began, last.over, last.lost_by > first.over) == (first.began, first.over, has_lost)
 
 
 @pytest.mark.regular

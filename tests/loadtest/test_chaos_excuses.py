@@ -272,6 +272,13 @@ PLANTED = [
         "outbox lost c",
     ),
     Planted(
+        Excuse.LOST_IN_THE_SWITCH,
+        "the entry is newer than a change that was reopened",
+        replace(IN_THE_SWITCH, lossy=[(4.6, 4.7)], reshards=[Reshard("room", began=3.2, over=4.5, lost_by=9.0)]),
+        {"entries": [], "lossy": [(5.4, 5.5)]},
+        "outbox lost c",
+    ),
+    Planted(
         Excuse.LOST_IN_THE_SWITCH, "the loss came afterwards", IN_THE_SWITCH, {"lossy": [(4.6, 4.7)]}, "outbox lost b"
     ),
     Planted(
