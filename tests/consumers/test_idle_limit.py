@@ -10,6 +10,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from tests.support.consumers import FAST, ORDERS, add_numbers, group_is_done, inbox, write
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.outbox import column, execute
+from tests.support.slow_pings import is_pinging, slow_down_pings
 from tests.support.waiting import until, wait_until
 
 LIMIT = "SELECT @@wait_timeout"
@@ -123,13 +124,14 @@ def test_without_pings_the_locks_are_released_and_no_attempt_is_used(
 @ON_ONE_DATABASE
 @pytest.mark.usefixtures("short_limit")
 @pytest.mark.parametrize("driver", ["asyncmy", "aiomysql"])
-@pytest.mark.parametrize("through", ["the driver", "the adapter"])
+@pytest.mark.parametrize("through", ["the driver", "the adapter", "a procedure"])
 async def test_no_ping_disturbs_a_statement_on_an_async_driver(
     driver, through, make_relay, engine, redis_client, effects
 ):
     async_engine = create_async_engine(engine.url.set(drivername=f"mysql+{driver}"))
     relay = make_relay(async_engine, [ORDERS], start=False, **FAST)
     query = "SELECT @@wait_timeout, SLEEP(0.5)"
+    execute(engine, f"CREATE PROCEDURE slowly() {query}")
     rows = []
 
     def use_adapter(session):
@@ -142,6 +144,8 @@ async def test_no_ping_disturbs_a_statement_on_an_async_driver(
         rows.append("called")
         if through == "the adapter":
             rows.extend(await session.run_sync(use_adapter))
+        elif through == "a procedure":
+            rows.extend(await session.execute(text("CALL slowly()")))
         else:
             pooled = await (await session.connection()).get_raw_connection()
             async with pooled.driver_connection.cursor() as cursor:
@@ -173,3 +177,92 @@ def test_a_handler_can_record_beside_a_statement_on_the_driver(first, engine, st
     wait_until(lambda: inbox(engine) == {"applied": 2})
     recorded = column(engine, "SELECT event_type FROM zzol_outbox_event ORDER BY id")
     assert recorded == (["first", "last"] if first == "record" else ["last"]) * 2
+
+
+@pytest.mark.slow
+@ON_ONE_DATABASE
+@ON_MYSQLDB_TOO
+@pytest.mark.usefixtures("relay_tables")
+@pytest.mark.parametrize("work", ["records", "uses the driver"])
+def test_a_handler_waits_for_a_ping_that_is_on_its_way(work, engine, start_consumer, redis_client, monkeypatch):
+    slow_down_pings(monkeypatch)
+    relays, results = [], []
+
+    def handle(session, event):
+        wait_until(lambda: is_pinging(engine))
+        if work == "records":
+            relays[0].record(session, event.reply("billed", channel="orders:Zoë"))
+            results.append(session.scalar(text(LIMIT)))
+        else:
+            cursor = session.connection().connection.driver_connection.cursor()
+            cursor.execute("SELECT %s + 0", ["600"])
+            results.extend(cursor.fetchone())
+
+    relays.append(start_consumer(handle, max_attempts=1, declare={"types": ["order.paid"]}))
+    add_numbers(redis_client, "A", [1])
+    wait_until(lambda: inbox(engine))
+    assert (results, inbox(engine)) == ([600], {"applied": 1})
+
+
+@pytest.mark.slow
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("driver", ["asyncmy", "aiomysql"])
+async def test_an_async_driver_waits_for_a_ping_that_is_on_its_way(
+    driver, make_relay, engine, redis_client, effects, monkeypatch
+):
+    slow_down_pings(monkeypatch)
+    async_engine = create_async_engine(engine.url.set(drivername=f"mysql+{driver}"))
+    relay = make_relay(async_engine, [ORDERS], start=False, **FAST)
+    rows = []
+
+    @relay.consumer("billing", stream="orders")
+    async def handle(session, event):
+        rows.append("called")
+        pooled = await (await session.connection()).get_raw_connection()
+        await until(lambda: is_pinging(engine))
+        async with pooled.driver_connection.cursor() as cursor:
+            await cursor.execute("SELECT 42")
+            rows.extend(await cursor.fetchall())
+        await session.run_sync(write, event)
+
+    add_numbers(redis_client, "A", [1])
+    async with relay:
+        await until(effects.count)
+    await async_engine.dispose()
+    assert rows == ["called", (42,)]
+
+
+@pytest.mark.slow
+@ON_ONE_DATABASE
+@pytest.mark.usefixtures("short_limit")
+def test_no_ping_swallows_a_procedures_late_error(engine, start_consumer, redis_client, effects):
+    execute(engine, "CREATE PROCEDURE pay() BEGIN SELECT 1; SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'no funds'; END")
+
+    def handle(session, event):
+        unread = session.execute(text("CALL pay()"))
+        time.sleep(0.5)
+        write(session, event)
+        unread.close()
+
+    start_consumer(handle, max_attempts=1)
+    add_numbers(redis_client, "A", [1])
+    wait_until(lambda: group_is_done(redis_client))
+    assert effects.count() == 0
+    assert "1644" in column(engine, "SELECT last_error FROM zzol_inbox_dead_letter")[0]
+
+
+@ON_ONE_DATABASE
+@pytest.mark.usefixtures("relay_tables")
+def test_ordinary_work_keeps_the_limit(engine, start_consumer, redis_client):
+    relays, limits = [], []
+
+    def handle(session, event):
+        relays[0].record(session, event.reply("held", "call me; later", channel="orders:B"))
+        with session.begin_nested():
+            relays[0].record_now(session, event.reply("at_once", channel="orders:B"))
+        limits.append(session.scalar(text(f"{LIMIT} FROM DUAL WHERE 'call me; later' <> ''")))
+
+    relays.append(start_consumer(handle, max_attempts=1, declare={"types": ["order.paid"]}))
+    add_numbers(redis_client, "A", [1, 2])
+    wait_until(lambda: inbox(engine) == {"applied": 2})
+    assert limits == [600, 600]

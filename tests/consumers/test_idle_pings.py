@@ -13,7 +13,7 @@ from zzol_relay.django.idle_limit import limit_idle_time
 
 
 def test_a_ping_does_not_stage_pending_events():
-    connection = MagicMock(info={_IS_SET: True})
+    connection = MagicMock(info={_IS_SET: True}, dialect=create_engine("mysql+pymysql://").dialect)
     IdleLimit(connection).ping()
     (statement,) = connection.connection.dbapi_connection.cursor().execute.call_args.args
     assert effect_of(statement) is Effect.NONE

@@ -11,6 +11,7 @@ from tests.django.project.shop.models import Order
 from tests.support.consumers import add_numbers, group_is_done
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.outbox import column, execute
+from tests.support.slow_pings import is_pinging, slow_down_pings
 from tests.support.waiting import wait_until
 from zzol_relay.django import record
 
@@ -131,3 +132,21 @@ def test_without_pings_the_locks_are_released_and_no_attempt_is_used(project, en
     start(handle, max_attempts=1)
     wait_until(lambda: group_is_done(redis_client))
     assert (len(connections), names(engine)) == (2, ["1"])
+
+
+@pytest.mark.slow
+@ON_ONE_DATABASE
+@ON_MYSQLDB_TOO
+def test_a_handler_can_record_while_a_ping_is_on_its_way(project, engine, redis_client, monkeypatch):
+    slow_down_pings(monkeypatch)
+    project(**OUTBOX)
+
+    def handle(event):
+        wait_until(lambda: is_pinging(engine))
+        record("room:A", "billed", event.data)
+        Order.objects.create(name="done")
+
+    add_numbers(redis_client, "A", [1])
+    start(handle, max_attempts=1)
+    wait_until(lambda: group_is_done(redis_client))
+    assert names(engine) == ["done"]

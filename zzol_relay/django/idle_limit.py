@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import re
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -19,10 +18,10 @@ from sqlalchemy import Dialect
 
 from zzol_relay.base.database.connections.borrowed import borrow
 from zzol_relay.base.database.connections.limits import ONLY_FOR_HANDLERS
+from zzol_relay.base.database.connections.statement_effects import may_have_several_results
 from zzol_relay.consumers.sql.idle_limit import IdleLimit
 
 _ATTRIBUTE = "_zzol_relay_idle_limit"
-_MAY_HAVE_SEVERAL_RESULTS = re.compile(r"\b(?:CALL|EXECUTE)\b|;\s*\S", re.IGNORECASE)
 
 
 def limit_idle_time(wrapper: Any, dialect: Dialect) -> ThreadIdleLimit | None:
@@ -87,9 +86,8 @@ class ThreadIdleLimit:
     @contextmanager
     def executing(self, statement: str | bytes) -> Iterator[None]:
         """Keep pings away while one of our cursors runs the statement."""
-        text = statement if isinstance(statement, str) else statement.decode("latin-1")
         with self.lock:
-            if self._is_in_handler and _MAY_HAVE_SEVERAL_RESULTS.search(text):
+            if self._is_in_handler and may_have_several_results(statement):
                 self.lift()
             # These calls can nest, because staged events are written just before a statement.
             was_in_own_cursor = self._is_in_own_cursor

@@ -2,12 +2,17 @@
 
 import pytest
 
-from zzol_relay.base.database.connections.statement_effects import Effect, effect_of, may_set_level
+from zzol_relay.base.database.connections.statement_effects import (
+    Effect,
+    effect_of,
+    may_have_several_results,
+    may_set_level,
+)
 
 STATEMENTS = {
     Effect.COMMIT: ["COMMIT", " commit ;\n"],
     Effect.ROLLBACK: ["ROLLBACK", "rollback;"],
-    Effect.NONE: ["RELEASE SAVEPOINT sa_savepoint_1", "RELEASE SAVEPOINT `s1_x2`"],
+    Effect.NONE: ["RELEASE SAVEPOINT sa_savepoint_1", "RELEASE SAVEPOINT `s1_x2`", "/* a */ DO 'keepalive' /*b='c'*/"],
     Effect.MAY_COMMIT: [
         "COMMIT AND CHAIN",
         "/* route='a' */ -- b\n # c\n commit",
@@ -70,3 +75,19 @@ def test_the_effect_of_text_and_bytes(effect):
 )
 def test_which_statements_may_set_the_isolation_level(sql, expected):
     assert may_set_level(sql) is may_set_level(sql.encode()) is expected
+
+
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        ("/* a */ call pay()", True),
+        ("SET STATEMENT lock_wait_timeout = 1 FOR CALL pay()", True),
+        ("EXECUTE IMMEDIATE 'CALL pay()'", True),
+        ("SELECT 1; SELECT 2", True),
+        ("SELECT 1; ", False),
+        ("INSERT INTO chat VALUES ('call me; later')", False),
+        ("SAVEPOINT a", False),
+    ],
+)
+def test_statements_with_several_results(sql, expected):
+    assert may_have_several_results(sql) is may_have_several_results(sql.encode()) is expected

@@ -9,17 +9,22 @@
 
 from __future__ import annotations
 
+import asyncio
+import functools
+import inspect
+import threading
 import weakref
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from sqlalchemy import Connection
 
-from zzol_relay.base.database.connections.before_command import Work, command_hook
+from zzol_relay.base.database.connections.before_command import Work, command_hook, is_mysqlclient
 from zzol_relay.base.database.connections.limits import ONLY_FOR_HANDLERS
 from zzol_relay.base.database.connections.statement_effects import KEEPALIVE
 from zzol_relay.base.database.sqlalchemy_private import call_at_checkin
+from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.consumers.sql.driver import send_to_driver
 
 IDLE_LIMIT_SECONDS = 600
@@ -36,6 +41,8 @@ class IdleLimit:
         self._info = info = connection.info
         self._driver: Any = connection.connection.dbapi_connection
         self._driver_error = connection.dialect.loaded_dbapi.Error
+        self._ping_lock = threading.RLock()
+        self._async_lock = asyncio.Lock() if connection.dialect.is_async else None
         if self.is_set or connection.dialect.name == "sqlite" or _has_unbuffered_cursors(connection):
             return
         if _ORIGINAL not in info:
@@ -53,19 +60,37 @@ class IdleLimit:
 
     def lift(self, through: Connection | None = None) -> None:
         """Restore the connection's own ``wait_timeout``. A command hook must send this ``through`` its connection."""
-        if self._info.pop(_IS_SET, False):
-            driver = self._driver if through is None else through.connection.dbapi_connection
-            self._send(driver, f"SET SESSION wait_timeout = {self._info[_ORIGINAL]}")
+        if not self._info.pop(_IS_SET, False):
+            return
+        statement = f"SET SESSION wait_timeout = {self._info[_ORIGINAL]}"
+        if through is None:
+            self._send(statement)
+        else:
+            with self._excluding_other_tasks():
+                through.exec_driver_sql(statement)
 
     def ping(self) -> None:
         """Restart the server's idle timer."""
-        if self.is_set:
-            self._send(self._driver, KEEPALIVE)
+        with self._excluding_other_tasks():
+            if self.is_set:
+                with _making_threads_wait(self._driver, self._ping_lock):
+                    self._send(KEEPALIVE)
 
-    def _send(self, driver: Any, statement: str) -> None:
+    @contextmanager
+    def _excluding_other_tasks(self) -> Iterator[None]:
+        """Keep a ping and a command hook apart. SQLAlchemy doesn't, because the hook has an adapter of its own."""
+        if self._async_lock is not None:
+            await_(self._async_lock.acquire())
+        try:
+            yield
+        finally:
+            if self._async_lock is not None:
+                self._async_lock.release()
+
+    def _send(self, statement: str) -> None:
         # These statements fail only if the connection is lost, which its next user will notice.
         with suppress(self._driver_error):
-            cursor = driver.cursor()
+            cursor = self._driver.cursor()
             cursor.execute(statement)
             cursor.close()
 
@@ -93,6 +118,34 @@ def watch_commands(connection: Connection, listener: Callable[[str | bytes], Wor
     if is_new:
         hook.add(watch)
     return True
+
+
+@contextmanager
+def _making_threads_wait(driver: Any, lock: threading.RLock) -> Iterator[None]:
+    """Make other threads' calls wait for the block. During a statement, mysqlclient refuses even ``thread_id()``."""
+    # Tracing libraries wrap the connection in a transparent proxy.
+    driver = inspect.unwrap(driver)
+    if not is_mysqlclient(driver):
+        yield
+        return
+
+    def call(method: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        with lock:
+            return method(*arguments, **keywords)
+
+    written_in_c = [name for name, _ in inspect.getmembers(type(driver), inspect.ismethoddescriptor)]
+    waiting = {name: functools.partial(call, getattr(driver, name)) for name in written_in_c if name[0] != "_"}
+    overrides = vars(driver)
+    with lock:
+        try:
+            # Leave the overrides of others, such as the command hook, in place.
+            for name, method in waiting.items():
+                overrides.setdefault(name, method)
+            yield
+        finally:
+            for name, method in waiting.items():
+                if overrides.get(name) is method:
+                    del overrides[name]
 
 
 def _has_unbuffered_cursors(connection: Connection) -> bool:

@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from zzol_relay.base.database.connections.before_command import Work
 from zzol_relay.base.database.connections.errors import ConnectionLostError, RolledBackError, is_retryable
-from zzol_relay.base.database.connections.statement_effects import Effect, effect_of
+from zzol_relay.base.database.connections.statement_effects import Effect, effect_of, may_have_several_results
 from zzol_relay.base.database.connections.tcp_limits import Interrupter
 from zzol_relay.consumers.sql.committing_statements import refuse_commit
 from zzol_relay.consumers.sql.idle_limit import IdleLimit, watch_commands
@@ -118,11 +118,13 @@ class SessionGuard:
         return open_cursor(*arguments, **keywords)
 
     def _before_command(self, sql: str | bytes) -> Work | None:
-        """Also lift the limit before the handler sends a command on the driver's own connection."""
-        if self._running_statements or self.gate.state is not State.OPEN or self._idle_limit is None:
+        """Also lift the limit before a command that can leave results unread, or that bypasses SQLAlchemy."""
+        if self.gate.state is not State.OPEN or self._idle_limit is None or not self._idle_limit.is_set:
             return None
+        if self._running_statements:
+            return self._lift_limit if may_have_several_results(sql) else None
         # Our own ping has no effect.
-        return self._lift_limit if self._idle_limit.is_set and effect_of(sql) is not Effect.NONE else None
+        return None if effect_of(sql) is Effect.NONE else self._lift_limit
 
     def _lift_limit(self, through: Connection | None = None) -> None:
         if self._idle_limit is not None:

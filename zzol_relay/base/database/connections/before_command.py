@@ -57,7 +57,7 @@ class CommandHook:
         # Avoid a reference cycle, so that an unreferenced connection closes without waiting for the garbage collector.
         self._driver = weakref.ref(driver)
         self._driver_class = type(driver)
-        self._is_mysqlclient = _is_mysqlclient(driver)
+        self._is_mysqlclient = is_mysqlclient(driver)
         self._adapt = adapt
         server = "mariadb" if getattr(connection.dialect, "is_mariadb", False) else "mysql"
         self._drivername = f"{server}+{connection.dialect.driver}"
@@ -141,15 +141,15 @@ def command_hook(connection: Connection) -> CommandHook | None:
     return hook
 
 
-def _is_mysqlclient(driver: object) -> bool:
+def is_mysqlclient(driver: object) -> bool:
     # Look at the class, because the cursors of a wrapper would bypass the wrapper's methods.
     return any(base.__module__ == "MySQLdb.connections" for base in type(driver).__mro__)
 
 
 def _install(driver: Any, connection: Connection, adapter: Any) -> CommandHook | None:
-    is_mysqlclient = _is_mysqlclient(driver)
-    names = list(_MYSQLCLIENT_METHODS) if is_mysqlclient else [_SEND]
-    if not is_mysqlclient and not hasattr(driver, "_result"):
+    uses_mysqlclient = is_mysqlclient(driver)
+    names = list(_MYSQLCLIENT_METHODS) if uses_mysqlclient else [_SEND]
+    if not uses_mysqlclient and not hasattr(driver, "_result"):
         return None
     # If the application has replaced a method on this connection, leave it in place.
     if not all(hasattr(type(driver), name) and name not in vars(driver) for name in names):
@@ -164,5 +164,5 @@ def _install(driver: Any, connection: Connection, adapter: Any) -> CommandHook |
             return None
     hook = CommandHook(driver, connection, adapt)
     for name in names:
-        setattr(driver, name, functools.partial(hook.call, name) if is_mysqlclient else hook.send)
+        setattr(driver, name, functools.partial(hook.call, name) if uses_mysqlclient else hook.send)
     return hook

@@ -45,15 +45,18 @@ _POSSIBLY_COMMITTING = rf"EXECUTE | UNLOCK | XA {_GAP}++ END | BEGIN | SET \b [^
 
 _COMMITS = re.compile(rf"{_PREFIX} ({_COMMITTING}) \b".encode(), _FLAGS)
 _MAY_COMMIT = re.compile(rf"{_PREFIX} (?:{_COMMITTING} | {_POSSIBLY_COMMITTING}) \b".encode(), _FLAGS)
+# Tracing libraries may add a comment to the keepalive.
 _WHOLE_STATEMENT = re.compile(
-    rb"""\s* (?:
-        (?P<COMMIT>COMMIT) | (?P<ROLLBACK>ROLLBACK) | (?P<NONE>RELEASE\s+SAVEPOINT\s+[\w`"]+ | DO\s'keepalive')
-    ) [\s;]*""",
+    rf"""\s* (?:
+        (?P<COMMIT>COMMIT) | (?P<ROLLBACK>ROLLBACK)
+      | (?P<NONE>RELEASE\s+SAVEPOINT\s+[\w`"]+ | {_GAP}*+ DO\s'keepalive' {_GAP}*+)
+    ) [\s;]*""".encode(),
     _FLAGS,
 )
 _ORDINARY = re.compile(rf"{_PREFIX} (?:SELECT|INSERT|UPDATE|DELETE|REPLACE|WITH) \b".encode(), _FLAGS)
 _MAY_SET_LEVEL = re.compile(rb"ISOLATION | AUTOCOMMIT | \b (?:CALL|EXECUTE) \b", _FLAGS)
 """A procedure or a prepared statement can set the level too."""
+_RUNS_OTHER_STATEMENTS = re.compile(rb"\b (?:CALL|EXECUTE) \b", _FLAGS)
 _SEMICOLON_OR_TEXT = re.compile(
     rf"""; | '[^'\\]*(?:\\.[^'\\]*)*' | "[^"\\]*(?:\\.[^"\\]*)*" | `[^`]*` | {_COMMENT}""".encode(), _FLAGS
 )
@@ -84,6 +87,15 @@ def may_set_level(sql: str | bytes) -> bool:
         if not _ORDINARY.match(text, start):
             return _MAY_SET_LEVEL.search(text, start) is not None
     return False
+
+
+def may_have_several_results(sql: str | bytes) -> bool:
+    """Return whether the server may follow the first result with another one, or with an error."""
+    text = sql.encode(errors="replace") if isinstance(sql, str) else sql
+    _, *later = _statement_starts(text)
+    if later and text[later[0] :].strip():
+        return True
+    return not _ORDINARY.match(text) and _RUNS_OTHER_STATEMENTS.search(text) is not None
 
 
 def _statement_starts(text: bytes) -> list[int]:
