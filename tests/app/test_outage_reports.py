@@ -19,8 +19,9 @@ from zzol_relay.base.background.loops import LoopHealth
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting import outages
 from zzol_relay.base.reporting.outages import DatabaseIncident, Incident, Outages, merge_incidents
+from zzol_relay.consumers.shard_reader import ShardReader
 from zzol_relay.operations.statistics.history import Period, read_history
-from zzol_relay.telemetry import ConsumerHandled, DataLossDetected, GroupRestored, LoopFailed
+from zzol_relay.telemetry import ConsumerHandled, DataLossDetected, LoopFailed
 
 ROOM = Stream(name="room", shards=4, groups=True)
 
@@ -32,7 +33,18 @@ def warnings(caplog):
 @ON_ONE_DATABASE
 @pytest.mark.extended
 @pytest.mark.usefixtures("relay_tables")
-async def test_a_restart_of_redis_is_reported_once(engine, database, make_relay, own_redis, caplog):
+@pytest.mark.parametrize("back_first", ["any loop", "the renewal"])
+async def test_a_restart_of_redis_is_reported_once(
+    back_first, engine, database, make_relay, own_redis, caplog, monkeypatch
+):
+    read = ShardReader.read
+
+    async def read_once_the_lease_is_lost(shard):
+        await until(lambda: not shard._has_lease)
+        await read(shard)
+
+    if back_first == "the renewal":
+        monkeypatch.setattr(ShardReader, "read", read_once_the_lease_is_lost)
     handled = []
     relay = make_relay(engine, [ROOM], redis_url=own_redis.url, start=False)
     for name in ("billing", "mail"):
@@ -49,7 +61,6 @@ async def test_a_restart_of_redis_is_reported_once(engine, database, make_relay,
         await until(lambda: len({each.loop for each in relay.facts.of(LoopFailed) if "upkeep" in each.loop}) == 8)
         await asyncio.to_thread(own_redis.start)
         await relay.facts.until(circuit_closed)
-        await relay.facts.until(GroupRestored)
         await relay.facts.until(DataLossDetected, count=8)
         await until(lambda: len(handled) == 18 and "Redis is available again" in warnings(caplog))
     assert sorted(warnings(caplog)) == ["Redis is available again", "Redis is unavailable", "Redis lost data"]

@@ -119,7 +119,7 @@ class ShardReader:
         self._loop_monitor = BlockedLoopMonitor(settings.consumer_lease, self._log_fields)
         self._lease_number = 0
         """The number of leases that this process has requested."""
-        self._is_renewal_unanswered = False
+        self._has_failed_since_renewal = False
         self._has_lease = False
         self._resumed_lease = 0
         """The number of the last lease for which the committed offset was checked against the database."""
@@ -175,6 +175,7 @@ class ShardReader:
             await self.group.leave(self._token, self._lease_number)
             raise
         except Exception as error:
+            self._has_failed_since_renewal = True
             # Without the database, ``_read`` fails before it reaches the handover, while ``maintain`` renews the lease.
             if self._has_lease and not self._is_assigned and outage_text(error) is not None:
                 await self._finish_entries()
@@ -384,7 +385,12 @@ class ShardReader:
             await asyncio.sleep(self._poll_seconds)
             if not self.group.member:
                 continue
-            if not await self.group.keep_name(self._token):
+            try:
+                has_name = await self.group.keep_name(self._token)
+            except Exception:
+                self._has_failed_since_renewal = True
+                raise
+            if not has_name:
                 log_fields = {**self._log_fields, "member": self.group.member}
                 _log.warning("another process uses this consumer's member name; taking a new one", extra=log_fields)
                 await self._take_name()
@@ -501,9 +507,9 @@ class ShardReader:
     async def _keep_lease(self) -> None:
         lease_number = self._lease_number
         requested_at = time.monotonic()
-        follows_failure, self._is_renewal_unanswered = self._is_renewal_unanswered, True
+        follows_failure, self._has_failed_since_renewal = self._has_failed_since_renewal, True
         lease = await self.group.keep_lease(self._token, lease_number, self._number, self._connectivity())
-        self._is_renewal_unanswered = False
+        self._has_failed_since_renewal = False
         if lease_number != self._lease_number or not self._has_lease:
             return
         self._has_lease = lease.ours
@@ -511,7 +517,7 @@ class ShardReader:
         if lease.ours:
             self._loop_monitor.renewed(requested_at)
         else:
-            # If the previous renewal failed, the cause is an outage that has been reported.
+            # After a failure, the cause is an outage that has been reported.
             log = _log.debug if follows_failure else _log.warning
             log("the consumer lost its lease on a shard; requesting a new one", extra=self._log_fields)
 
