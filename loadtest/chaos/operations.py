@@ -124,7 +124,7 @@ class Operator:
             self._log.write(line)
             if line.startswith("moving "):
                 moving.append(time.time())
-            elif line.startswith("Redis has lost the") and not moving:
+            elif line.startswith("Redis has lost the moved entries") and not moving:
                 for index in [index for index, one in enumerate(self.reshards) if one.stream == stream][-1:]:
                     self.reshards[index] = self.reshards[index]._replace(lost_by=time.time())
 

@@ -143,6 +143,12 @@ PAST_THE_SETBACK = Evidence(
 IN_THE_SWITCH = replace(
     plain.GOOD, entries=entries("tip c"), lossy=[RESTORE], reshards=[Reshard("room", began=3.2, over=4.5)]
 )
+REOPENED = replace(
+    IN_THE_SWITCH,
+    lossy=[(4.8, 4.9)],
+    reshards=[Reshard("room", began=3.2, over=4.5, lost_by=9.0)],
+    setbacks=[Setback(4.4, 4.7, 4.75, {})],
+)
 SENT_AGAIN = Evidence(
     **sent_again_as("6000-0"),
     notices={"repaired"},
@@ -274,9 +280,16 @@ PLANTED = [
     Planted(
         Excuse.LOST_IN_THE_SWITCH,
         "the entry is newer than a change that was reopened",
-        replace(IN_THE_SWITCH, lossy=[(4.6, 4.7)], reshards=[Reshard("room", began=3.2, over=4.5, lost_by=9.0)]),
+        REOPENED,
         {"entries": [], "lossy": [(5.4, 5.5)]},
         "outbox lost c",
+    ),
+    Planted(
+        Excuse.LOST_IN_THE_SWITCH,
+        "the loss came before the reopening",
+        REOPENED,
+        {"lossy": [(4.55, 4.6)]},
+        "outbox lost b",
     ),
     Planted(
         Excuse.LOST_IN_THE_SWITCH, "the loss came afterwards", IN_THE_SWITCH, {"lossy": [(4.6, 4.7)]}, "outbox lost b"
