@@ -33,6 +33,7 @@ STATEMENTS = {
         "SELECT 1--1; COMMIT",
         "INSERT INTO t VALUES ('it''s; \\' fine'); COMMIT",
         "RELEASE SAVEPOINT a; COMMIT",
+        "INSERT INTO t VALUES ('C:\\'); COMMIT",
     ],
     Effect.UNKNOWN: [
         "",

@@ -6,7 +6,9 @@ The statements that commit follow "Statements That Cause an Implicit Commit" in 
 from __future__ import annotations
 
 import enum
+import itertools
 import re
+from collections.abc import Iterator
 
 
 class Effect(enum.Enum):
@@ -47,7 +49,7 @@ _COMMITS = re.compile(rf"{_PREFIX} ({_COMMITTING}) \b".encode(), _FLAGS)
 _MAY_COMMIT = re.compile(rf"{_PREFIX} (?:{_COMMITTING} | {_POSSIBLY_COMMITTING}) \b".encode(), _FLAGS)
 # Tracing libraries may add a comment to the keepalive.
 _WHOLE_STATEMENT = re.compile(
-    rf"""\s* (?:
+    rf"""\s*+ (?:
         (?P<COMMIT>COMMIT) | (?P<ROLLBACK>ROLLBACK)
       | (?P<NONE>RELEASE\s+SAVEPOINT\s+[\w`"]+ | {_GAP}*+ DO\s'keepalive' {_GAP}*+)
     ) [\s;]*""".encode(),
@@ -58,7 +60,9 @@ _MAY_SET_LEVEL = re.compile(rb"ISOLATION | AUTOCOMMIT | \b (?:CALL|EXECUTE) \b",
 """A procedure or a prepared statement can set the level too."""
 _RUNS_OTHER_STATEMENTS = re.compile(rb"\b (?:CALL|EXECUTE) \b", _FLAGS)
 _SEMICOLON_OR_TEXT = re.compile(
-    rf"""; | '[^'\\]*(?:\\.[^'\\]*)*' | "[^"\\]*(?:\\.[^"\\]*)*" | `[^`]*` | {_COMMENT}""".encode(), _FLAGS
+    rf"""; | '[^'\\]*+(?:\\.[^'\\]*+)*+' | "[^"\\]*+(?:\\.[^"\\]*+)*+" | `[^`]*+` | {_COMMENT}
+      | (?P<unclosed> ['"`] | /\*(?!M?!))""".encode(),
+    _FLAGS,
 )
 
 
@@ -92,13 +96,20 @@ def may_set_level(sql: str | bytes) -> bool:
 def may_have_several_results(sql: str | bytes) -> bool:
     """Return whether the server may follow the first result with another one, or with an error."""
     text = sql.encode(errors="replace") if isinstance(sql, str) else sql
-    _, *later = _statement_starts(text)
-    if later and text[later[0] :].strip():
+    second = next(itertools.islice(_statement_starts(text), 1, None), None)
+    if second is not None and text[second:].strip():
         return True
     return not _ORDINARY.match(text) and _RUNS_OTHER_STATEMENTS.search(text) is not None
 
 
-def _statement_starts(text: bytes) -> list[int]:
+def _statement_starts(text: bytes) -> Iterator[int]:
+    yield 0
     if b";" not in text:
-        return [0]
-    return [0, *(token.end() for token in _SEMICOLON_OR_TEXT.finditer(text) if token[0] == b";")]
+        return
+    for token in _SEMICOLON_OR_TEXT.finditer(text):
+        if token.lastgroup == "unclosed":
+            # With NO_BACKSLASH_ESCAPES, we have misread a string, so any semicolon may end a statement.
+            yield from (each.end() for each in re.compile(rb";").finditer(text, token.end()))
+            return
+        if token[0] == b";":
+            yield token.end()
