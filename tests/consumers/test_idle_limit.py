@@ -4,7 +4,9 @@ import asyncio
 import time
 
 import pytest
-from sqlalchemy import text
+from pymysql.cursors import SSCursor
+from sqlalchemy import Engine, text
+from sqlalchemy.event import listen, remove
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.support.consumers import FAST, ORDERS, add_numbers, group_is_done, inbox, write
@@ -12,6 +14,7 @@ from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.slow_pings import is_pinging, slow_down_pings
 from tests.support.waiting import until, wait_until
+from zzol_relay.consumers.sql.idle_limit import IdleLimit
 
 LIMIT = "SELECT @@wait_timeout"
 
@@ -266,3 +269,69 @@ def test_ordinary_work_keeps_the_limit(engine, start_consumer, redis_client):
     add_numbers(redis_client, "A", [1, 2])
     wait_until(lambda: inbox(engine) == {"applied": 2})
     assert limits == [600, 600]
+
+
+@ON_ONE_DATABASE
+@pytest.mark.usefixtures("relay_tables")
+@pytest.mark.parametrize("work", ["records", "calls a procedure"])
+def test_a_listener_of_all_engines_sees_no_second_begin(work, engine, start_consumer, redis_client, effects):
+    execute(engine, "CREATE PROCEDURE nothing() DO 1")
+    relays = []
+
+    def begin(connection):
+        connection.exec_driver_sql("BEGIN")
+
+    def handle(session, event):
+        write(session, event)
+        if work == "records":
+            relays[0].record(session, event.reply("billed", channel="orders:B"))
+        session.execute(text("DO 1" if work == "records" else "CALL nothing()"))
+        raise ValueError
+
+    listen(Engine, "begin", begin)
+    try:
+        relays.append(start_consumer(handle, max_attempts=1))
+        add_numbers(redis_client, "A", [1])
+        wait_until(lambda: group_is_done(redis_client))
+        relays[0].stop()
+    finally:
+        remove(Engine, "begin", begin)
+    assert (inbox(engine), effects.count()) == ({"dead": 1}, 0)
+
+
+@pytest.mark.slow
+@ON_ONE_DATABASE
+async def test_a_canceled_lift_is_repeated(make_relay, engine, redis_client, effects, monkeypatch):
+    slow_down_pings(monkeypatch)
+    async_engine = create_async_engine(engine.url.set(drivername="mysql+asyncmy"))
+    relay = make_relay(async_engine, [ORDERS], start=False, **FAST)
+    limits = []
+
+    @relay.consumer("billing", stream="orders")
+    async def handle(session, event):
+        pooled = await (await session.connection()).get_raw_connection()
+        await until(lambda: is_pinging(engine))
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0), pooled.driver_connection.cursor() as cursor:
+                await cursor.execute("SELECT 42")
+        async with pooled.driver_connection.cursor() as cursor:
+            await cursor.execute(LIMIT)
+            limits.extend(await cursor.fetchone())
+        await session.run_sync(write, event)
+
+    add_numbers(redis_client, "A", [1])
+    async with relay:
+        await until(effects.count)
+    await async_engine.dispose()
+    assert limits == column(engine, LIMIT)
+
+
+@ON_ONE_DATABASE
+def test_a_ping_leaves_streamed_rows_that_nothing_has_announced(engine):
+    with engine.begin() as connection:
+        limit = IdleLimit(connection)
+        assert limit.is_set
+        with SSCursor(connection.connection.driver_connection) as cursor:
+            cursor.execute("SELECT 1 UNION SELECT 2 UNION SELECT 3")
+            limit.ping()
+            assert list(cursor) == [(1,), (2,), (3,)]

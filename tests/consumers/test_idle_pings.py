@@ -14,6 +14,7 @@ from zzol_relay.django.idle_limit import limit_idle_time
 
 def test_a_ping_does_not_stage_pending_events():
     connection = MagicMock(info={_IS_SET: True}, dialect=create_engine("mysql+pymysql://").dialect)
+    connection.connection.dbapi_connection.driver_connection._result = None
     IdleLimit(connection).ping()
     (statement,) = connection.connection.dbapi_connection.cursor().execute.call_args.args
     assert effect_of(statement) is Effect.NONE
@@ -26,7 +27,9 @@ def test_django_can_use_a_connection_that_a_tracing_library_has_wrapped():
         def query(self, sql):
             sent.append(sql)
             description = [("value", pymysql.FIELD_TYPE.LONG, *5 * [None])]
-            self._result = MagicMock(rows=[(28800,)], description=description, has_next=False, warning_count=0)
+            self._result = MagicMock(
+                rows=[(28800,)], description=description, has_next=False, unbuffered_active=False, warning_count=0
+            )
 
     traced = instrument_connection(__name__, Driver(defer_connect=True), "mysql")
     get_new_connection = SimpleNamespace(__module__="django.db.backends.mysql.base")

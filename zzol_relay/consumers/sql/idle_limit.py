@@ -20,7 +20,7 @@ from typing import Any
 
 from sqlalchemy import Connection
 
-from zzol_relay.base.database.connections.before_command import Work, command_hook, is_mysqlclient
+from zzol_relay.base.database.connections.before_command import Work, command_hook, is_mysqlclient, would_discard_rows
 from zzol_relay.base.database.connections.limits import ONLY_FOR_HANDLERS
 from zzol_relay.base.database.connections.statement_effects import KEEPALIVE
 from zzol_relay.base.database.sqlalchemy_private import call_at_checkin
@@ -65,14 +65,18 @@ class IdleLimit:
         statement = f"SET SESSION wait_timeout = {self._info[_ORIGINAL]}"
         if through is None:
             self._send(statement)
-        else:
+            return
+        try:
             with self._excluding_other_tasks():
                 through.exec_driver_sql(statement)
+        except asyncio.CancelledError:
+            self._info[_IS_SET] = True
+            raise
 
     def ping(self) -> None:
-        """Restart the server's idle timer."""
+        """Restart the server's idle timer, unless the handler has found an unnoticed way to stream rows."""
         with self._excluding_other_tasks():
-            if self.is_set:
+            if self.is_set and not would_discard_rows(getattr(self._driver, "driver_connection", self._driver)):
                 with _making_threads_wait(self._driver, self._ping_lock):
                     self._send(KEEPALIVE)
 

@@ -19,7 +19,7 @@ from sqlalchemy import AdaptedConnection, Connection
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.util import greenlet_spawn
 
-from zzol_relay.base.database.connections.borrowed import borrow
+from zzol_relay.base.database.connections.borrowed import borrow_midway
 
 Work = Callable[[Connection], None]
 """Runs statements in the open transaction before the command is sent. If it raises, the command isn't sent."""
@@ -79,8 +79,7 @@ class CommandHook:
         """Return whether the last command may still fail, like a procedure that has returned only its first result."""
         driver: Any = self._driver()
         if not self._is_mysqlclient:
-            result = driver._result
-            return bool(getattr(result, "has_next", False) or getattr(result, "unbuffered_active", False))
+            return bool(getattr(driver._result, "has_next", False)) or would_discard_rows(driver)
         try:
             # Unlike more_results(), this exists in every version, and fails while rows are being streamed.
             return bool(driver.open and driver.next_result() != _NO_MORE_RESULTS)
@@ -117,7 +116,7 @@ class CommandHook:
         # The application's Connection is in the middle of a statement, so the work gets its own. An async driver also
         # needs a second adapter, because the application's is locked for that statement.
         driver = self._driver() if self._adapt is None else self._adapt(self._driver())
-        connection = borrow(driver, self._drivername, self._info)
+        connection = borrow_midway(driver, self._drivername, self._info)
         try:
             for work in works:
                 work(connection)
@@ -139,6 +138,11 @@ def command_hook(connection: Connection) -> CommandHook | None:
         attributes[_HOOK] = _install(inspect.unwrap(driver), connection, adapter)
     hook: CommandHook | None = attributes[_HOOK]
     return hook
+
+
+def would_discard_rows(driver: Any) -> bool:
+    """Return whether the driver would drop streamed rows to send a command. mysqlclient refuses instead."""
+    return bool(getattr(getattr(driver, "_result", None), "unbuffered_active", False))
 
 
 def is_mysqlclient(driver: object) -> bool:

@@ -19,6 +19,16 @@ def borrow(driver_connection: Any, drivername: str, info: dict[str, Any] | None 
     return Connection(_engine(drivername), cast(PoolProxiedConnection, _Borrowed(driver_connection, info)))
 
 
+def borrow_midway(driver_connection: Any, drivername: str, info: dict[str, Any]) -> Connection:
+    """Like ``borrow``, for a transaction that another ``Connection`` has begun. The result can only run statements."""
+    return _Midway(_engine(drivername), cast(PoolProxiedConnection, _Borrowed(driver_connection, info)))
+
+
+class _Midway(Connection):
+    def begin(self) -> Any:
+        """Do nothing. The application may listen to all engines, and a listener that sends BEGIN would commit."""
+
+
 class _Borrowed:
     """Adapts a driver connection to the interface that SQLAlchemy expects of a pooled connection."""
 
