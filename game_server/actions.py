@@ -36,7 +36,7 @@ from game_server.streams import ROOM, channel_of, room_event
 from game_server.upgrade.editions import Editions
 from game_server.upgrade.rooms import OldRooms
 from zzol_relay import BrokerError, PublishUncertainError, Relay
-from zzol_relay.hub import Client, Member, Tokens
+from zzol_relay.hub import Client, Member, RefusedError, Tokens
 from zzol_relay.projections import Projection
 
 __all__ = ["Actions"]
@@ -176,7 +176,17 @@ class Actions:
         room = await self._rooms.load(code, until=bool, timeout=1.0) if code else None
         if room is None:
             raise refusal("no_room" if self._rooms.available else "unavailable")
-        player = _player_id(room, secret or secrets.token_hex(16))
+        secret = secret or secrets.token_hex(16)
+        try:
+            return await self._take_seat(room, name, secret)
+        except RefusedError as error:
+            if not str(error).startswith("not_in_room:"):
+                raise
+        # Our copy of the room hadn't yet seen another server refuse this ID. Publishing has brought it up to date.
+        return await self._take_seat(self._rooms.get(room.code) or room, name, secret)
+
+    async def _take_seat(self, room: Room, name: str, secret: str) -> messages.Seat:
+        player = _player_id(room, secret)
         if room.player(player) is None:
             # If an earlier attempt is still on its way, the rules skip this event as a duplicate.
             joined = events.Joined(player=player, source=player, number=0, name=name)

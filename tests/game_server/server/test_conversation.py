@@ -63,7 +63,7 @@ async def test_refusals_have_a_code(sqlite_engine, redis_server):
 async def test_a_repeated_join_gets_the_same_seat_only_with_the_same_secret(sqlite_engine, redis_server):
     async with (
         serving(sqlite_engine, redis_server.url, rules=Rules()) as (_, first),
-        serving(sqlite_engine, redis_server.url, rules=Rules()) as (_, second),
+        serving(sqlite_engine, redis_server.url, rules=Rules()) as (second_server, second),
         playing([first, second], "ann", "cy", "cy again") as (ann, cy, again),
     ):
         await ann.create()
@@ -82,6 +82,7 @@ async def test_a_repeated_join_gets_the_same_seat_only_with_the_same_secret(sqli
         await until(lambda: again.room)
         await again.ask(op="ready")
         await ann.ask(op="start", phase=0)
+        await until(lambda: second_server.rooms.get(ann.code).player(seat["player"]))
         assert (await cy.ask(**join))["player"] == seat["player"]
 
 
@@ -241,3 +242,21 @@ async def test_taps_that_cannot_count_and_want_no_answer_are_not_published(sqlit
         assert await refused(ann.ask(op="tap", phase=1)) == "too_early"
         taps = [entry.data for entry in read_stream(redis_server.url, SHARDS) if entry.type == "game.tap"]
     assert [msgspec.json.decode(tap)["phase"] for tap in taps] == [2, 1]
+
+
+async def test_a_server_that_has_not_seen_a_refused_join_still_gives_a_seat(sqlite_engine, redis_server, monkeypatch):
+    async with (
+        serving(sqlite_engine, redis_server.url, rules=Rules()) as (server, url),
+        playing([url], "ann", "cy") as (ann, cy),
+    ):
+        await ann.create()
+        outdated = await server.rooms.load(ann.code, until=bool, timeout=10)
+        join = {"op": "join", "v": VERSION, "code": ann.code, "name": "Cy", "secret": "s" * 16}
+        assert await refused(cy.ask(**join | {"name": "ann"})) == "name_taken"
+
+        async def load_outdated(*arguments, **keywords):
+            return outdated
+
+        monkeypatch.setattr(server.rooms, "load", load_outdated)
+        seat = await cy.ask(**join)
+        assert server.rooms.get(ann.code).player(seat["player"]).name == "Cy"
