@@ -28,6 +28,10 @@ class _Midway(Connection):
     def begin(self) -> Any:
         """Do nothing. The application may listen to all engines, and a listener that sends BEGIN would commit."""
 
+    def in_transaction(self) -> bool:
+        """Keep SQLAlchemy from announcing a rollback after an error."""
+        return True
+
 
 class _Borrowed:
     """Adapts a driver connection to the interface that SQLAlchemy expects of a pooled connection."""
