@@ -501,6 +501,7 @@ class ShardReader:
         self._has_lease = lease.ours
         self._is_assigned = lease.due
         if lease.ours:
+            self._has_failed_since_renewal = False
             self._loop_monitor.renewed(requested_at)
         return lease.ours
 
