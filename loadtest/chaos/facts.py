@@ -342,13 +342,14 @@ class Evidence:
         stream = channel.partition(":")[0]
         moved_by = [one for one in self.reshards if one.stream == stream and sent < one.over]
         has_met_a_loss = any(
-            during(self.lossy, max(one.began, sent), one.over) or self._losses_while_reopened(one) for one in moved_by
+            during(self.lossy, max(one.began, sent), one.over) or self._losses_while_reopened(one, sent)
+            for one in moved_by
         )
         return has_met_a_loss and not self._would_leave_a_hole(channel, entry_id)
 
-    def _losses_while_reopened(self, reshard: Reshard) -> list[Period]:
+    def _losses_while_reopened(self, reshard: Reshard, sent: float) -> list[Period]:
         undoing = (one.began for one in self.setbacks if one.since < reshard.over < one.over)
-        return during(self.lossy, min(undoing, default=math.inf), reshard.lost_by)
+        return during(self.lossy, max(sent, min(undoing, default=math.inf)), reshard.lost_by)
 
     def _would_leave_a_hole(self, channel: str, entry_id: str) -> bool:
         """Return whether the channel still has an older entry, and no loss could explain this entry's absence."""
