@@ -20,6 +20,8 @@ CONSTRAINTS := constraints.txt
 PY := $(VENV)/bin/python
 BIN := $(VENV)/bin
 PIP_INSTALL := $(PY) -m pip install --quiet --disable-pip-version-check -c $(CONSTRAINTS)
+# An editable install copies the Alembic plugin, so a change to it needs a reinstall.
+INSTALLED_FROM := pyproject.toml migrations/zzol_relay_alembic.py
 DEMO_READY := $(VENV)/.ready-demo
 SERVE_READY := $(VENV)/.ready-serve
 TEST_READY := $(VENV)/.ready-test
@@ -253,15 +255,15 @@ $(PY):
 	@$(PYTHON) -m venv $(VENV) || { rm -rf $(VENV); exit 1; }
 
 # The loadtest extra includes the game and the dashboard.
-$(DEMO_READY): $(PY) pyproject.toml $(CONSTRAINTS)
+$(DEMO_READY): $(PY) $(INSTALLED_FROM) $(CONSTRAINTS)
 	$(PIP_INSTALL) -e '.[loadtest]'
 	@touch $@ $(SERVE_READY)
 
-$(SERVE_READY): $(PY) pyproject.toml $(CONSTRAINTS)
+$(SERVE_READY): $(PY) $(INSTALLED_FROM) $(CONSTRAINTS)
 	$(PIP_INSTALL) -e '.[serve]'
 	@touch $@
 
-$(TEST_READY): $(PY) pyproject.toml $(CONSTRAINTS)
+$(TEST_READY): $(PY) $(INSTALLED_FROM) $(CONSTRAINTS)
 	$(PIP_INSTALL) -e '.[test]'
 	@touch $@ $(DEMO_READY) $(SERVE_READY)
 
@@ -271,12 +273,12 @@ $(TESTS_COMPILED): $(TEST_READY)
 	@touch $@
 
 # Reinstall when version.py changes, because the wheel tests compare it with the installed version.
-$(DEV_READY): $(PY) pyproject.toml zzol_relay/version.py $(CONSTRAINTS)
+$(DEV_READY): $(PY) $(INSTALLED_FROM) zzol_relay/version.py $(CONSTRAINTS)
 	$(PIP_INSTALL) -e '.[dev]'
 	@touch $@ $(TEST_READY) $(DEMO_READY) $(SERVE_READY) $(DOCS_READY)
 
 # uv keeps the versions in its output file where it can, so the test tools stay pinned to constraints.txt.
-$(OLDEST_READY): pyproject.toml constraints.txt zzol_relay/version.py tests/support/oldest.py
+$(OLDEST_READY): $(INSTALLED_FROM) constraints.txt zzol_relay/version.py tests/support/oldest.py
 	@$(MAKE) --no-print-directory VENV=$(OLDEST_VENV) $(OLDEST_PY)
 	$(OLDEST_PY) -m pip install --quiet --disable-pip-version-check -c constraints.txt uv
 	$(OLDEST_PY) tests/support/oldest.py >$(OLDEST_VENV)/oldest.txt
@@ -285,6 +287,6 @@ $(OLDEST_READY): pyproject.toml constraints.txt zzol_relay/version.py tests/supp
 	$(OLDEST_UV) pip install -r $(OLDEST_VENV)/requirements.txt -e .
 	@touch $@
 
-$(DOCS_READY): $(PY) pyproject.toml $(CONSTRAINTS)
+$(DOCS_READY): $(PY) $(INSTALLED_FROM) $(CONSTRAINTS)
 	$(PIP_INSTALL) -e '.[docs]'
 	@touch $@

@@ -76,8 +76,9 @@ def upgrade(op: Any, *, settings: Settings | None = None, **options: Any) -> tup
 def include_name(also: IncludeName | None = None, *, settings: Settings | None = None, **options: Any) -> IncludeName:
     """Return a hook that makes Alembic's autogenerate ignore the relay's tables.
 
-    Pass the hook to ``context.configure(include_name=…)`` in ``env.py``. If you already have a hook, pass it as
-    ``also``, and it will be called for all other names.
+    The relay's Alembic plugin already does that, so you need this hook only if ``autogenerate_plugins`` leaves the
+    plugin out. Pass the hook to ``context.configure(include_name=…)`` in ``env.py``. If you already have a hook, pass
+    it as ``also``, and it will be called for all other names.
 
     The hook also hides the tables that a later release may add: those whose names continue with ``outbox_``, ``inbox_``
     or ``relay_`` after ``table_prefix``, unless your ``target_metadata`` defines them.

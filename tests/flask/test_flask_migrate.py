@@ -1,6 +1,5 @@
 """What Alembic's autogenerate finds with the options that Flask-Migrate's ``env.py`` passes to it."""
 
-import pytest
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 from flask import Flask
@@ -11,17 +10,12 @@ from zzol_relay import Stream, migrate
 from zzol_relay.flask import FlaskRelay
 
 
-@pytest.mark.parametrize("is_relay_first", [False, True])
-def test_autogenerate_ignores_the_relays_tables_and_keeps_the_users_hook(tmp_path, is_relay_first):
+def test_autogenerate_ignores_the_relays_tables_and_keeps_the_users_hook(tmp_path):
     app = Flask(__name__)
     app.config.update(SQLALCHEMY_DATABASE_URI=f"sqlite:///{tmp_path}/game.db", ZZOL_TABLE_PREFIX="events_")
     db = SQLAlchemy(app)
-    relay = FlaskRelay(db, [Stream(name="room")])
-    if is_relay_first:
-        relay.init_app(app)
     Migrate(app, db, include_name=lambda name, kind, parents: name != "hidden")
-    if not is_relay_first:
-        relay.init_app(app)
+    FlaskRelay(db, [Stream(name="room")]).init_app(app)
 
     with app.app_context():
         migrate(db.engine, table_prefix="events_")

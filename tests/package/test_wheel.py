@@ -47,6 +47,15 @@ with Relay(engine, [Stream(name="room")], redis_url=sys.argv[2]) as relay:
             relay.record(session, f"room:{code}", "created", {"host": "ann"})
 """
 
+MODELS = """
+import sys
+import sqlalchemy as sa
+assert "zzol_relay" not in sys.modules
+print(sys.modules["zzol_relay_alembic"].__file__)
+target_metadata = sa.MetaData()
+sa.Table("player", target_metadata, sa.Column("id", sa.Integer, primary_key=True))
+"""
+
 PIP = (sys.executable, "-m", "pip", "--isolated", "--disable-pip-version-check")
 OFFLINE = ("--no-index", "--no-deps", "--no-build-isolation", "--no-cache-dir")
 OF_THE_BUILD = ("/WHEEL", "/RECORD", "/METADATA")
@@ -114,7 +123,7 @@ def clean_bin(request: pytest.FixtureRequest, wheel: Path, tmp_path_factory: pyt
 def test_the_wheel_has_the_files_of_the_package_and_no_others(wheel):
     names = zipfile.ZipFile(wheel).namelist()
     info = f"{'-'.join(wheel.name.split('-')[:2])}.dist-info/"
-    assert {name.partition("/")[0] + "/" for name in names} == {"zzol_relay/", info}
+    assert {name.partition("/")[0] + "/" for name in names} == {"zzol_relay/", "zzol_relay_alembic.py/", info}
     package = [name for name in names if name.startswith("zzol_relay/")]
     assert {name for name in package if not name.endswith(".py")} == {
         "zzol_relay/_migrations/script.py.mako",
@@ -122,7 +131,7 @@ def test_the_wheel_has_the_files_of_the_package_and_no_others(wheel):
         "zzol_relay/py.typed",
         "zzol_relay/hub/http/events.js",
         "zzol_relay/cli/init/configuration.toml",
-        *(target for source, target in INCLUDED.items() if (ROOT / source).is_file()),
+        *(target for source, target in INCLUDED.items() if (ROOT / source).is_file() and "/" in target),
         "zzol_relay/outbox/sql/procedures.sql",
         *(str(path.relative_to(ROOT)) for path in ROOT.glob("zzol_relay/loadtest/templates/*")),
         *(str(path.relative_to(ROOT)) for path in ROOT.glob("zzol_relay/server/static/*")),
@@ -181,6 +190,24 @@ def test_the_wheel_runs_without_the_repository(clean_bin, sqlite_url, redis_serv
     answer = run(*program, ZZOL_COMMIT_WAIT="9", ZZOL_POLLER_DELAY="10")
     assert answer.stdout.startswith(str(clean_bin.parent))
     assert [(each.type, each.data) for each in entries(redis_client)] == [("created", {"host": "ann"})] * 2
+
+
+@pytest.mark.release
+def test_alembic_keeps_the_tables_in_a_project_that_never_imports_the_package(clean_bin, sqlite_url, tmp_path):
+    run(clean_bin / "zzol-relay", "migrate", ZZOL_DATABASE_URL=sqlite_url, ZZOL_TABLE_PREFIX="events_")
+    settings = tmp_path / "alembic.ini"
+    alembic = (clean_bin / "python", "-m", "alembic", "--config", settings)
+    run(*alembic, "init", tmp_path / "migrations")
+    settings.write_text(settings.read_text().replace("driver://user:pass@localhost/dbname", sqlite_url))
+    env = tmp_path / "migrations" / "env.py"
+    env.write_text(env.read_text().replace("target_metadata = None", MODELS))
+
+    answer = run(*alembic, "revision", "--autogenerate")
+
+    assert answer.stdout.startswith(str(clean_bin.parent))
+    (revision,) = tmp_path.glob("migrations/versions/*.py")
+    assert "create_table('player'" in revision.read_text()
+    assert "events_" not in revision.read_text() + answer.stderr
 
 
 @pytest.mark.release

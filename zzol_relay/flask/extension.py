@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
 from typing import Any, TypeVar
 
-from flask import Flask, appcontext_pushed, current_app, has_app_context
+from flask import Flask, current_app, has_app_context
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy.orm import Session
 
@@ -79,9 +79,6 @@ class FlaskRelay:
         lifecycle.start_with_first_request()
         app.extensions[_EXTENSION_NAME] = lifecycle
         self._lifecycles[lifecycle] = None
-        # Flask-Migrate may be initialized after us, but its commands always run in an application context.
-        appcontext_pushed.connect(_hide_tables_from_flask_migrate, app)
-        _hide_tables_from_flask_migrate(app)
 
     @property
     def current(self) -> Relay:
@@ -181,7 +178,7 @@ class FlaskRelay:
         self._add(lambda lifecycle: process_of(lifecycle.relay).add_schedule(schedule))
 
     def include_name(self, name: str | None, kind: Any, parents: Any) -> bool:
-        """An Alembic hook that hides the relay's tables from autogenerate. Flask-Migrate gets one automatically."""
+        """An Alembic hook like ``migrations.include_name``, with this application's settings. It's rarely needed."""
         include = migrations.include_name(settings=self.current.settings)
         return include(name, kind, parents)
 
@@ -246,16 +243,6 @@ def applications_of(relay: FlaskRelay) -> list[Flask]:
 def session_of(relay: FlaskRelay) -> Session:
     """Return the session behind ``db.session`` in the current application context."""
     return relay._db.session()
-
-
-def _hide_tables_from_flask_migrate(app: Flask, **extra: Any) -> None:
-    """Add our ``include_name`` hook to Flask-Migrate's options, or ``flask db migrate`` would drop our tables."""
-    options = getattr(app.extensions.get("migrate"), "configure_args", None)
-    if options is None:
-        return
-    appcontext_pushed.disconnect(_hide_tables_from_flask_migrate, app)
-    settings = app.extensions[_EXTENSION_NAME].relay.settings
-    options["include_name"] = migrations.include_name(options.get("include_name"), settings=settings)
 
 
 def _settings_of(app: Flask) -> Settings:

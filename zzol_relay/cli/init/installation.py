@@ -17,6 +17,7 @@ from zzol_relay.base.errors import ConfigurationError
 _PACKAGE = Path(__file__).parents[2]
 _SHIPPED = _PACKAGE / "_shipped"
 """Repository files that pyproject.toml bundles into the wheel. This directory doesn't exist in a checkout."""
+_ALEMBIC_PLUGIN = "zzol_relay_alembic.py"
 _WHEEL = b"Wheel-Version: 1.0\nGenerator: zzol-relay\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
 
 
@@ -54,7 +55,9 @@ def wheel() -> tuple[str, bytes]:
 
 def _package_files() -> Iterator[tuple[str, bytes]]:
     sources = {_PACKAGE: "zzol_relay"}
-    if not _SHIPPED.is_dir():
+    if _SHIPPED.is_dir():
+        sources[_PACKAGE.parent / _ALEMBIC_PLUGIN] = _ALEMBIC_PLUGIN
+    else:
         build = tomllib.loads(shipped("pyproject.toml").decode())["tool"]["hatch"]["build"]["targets"]["wheel"]
         sources |= {_PACKAGE.parent / source: target for source, target in build["force-include"].items()}
     for source, target in sources.items():
