@@ -13,7 +13,7 @@ async def test_an_engine_derived_from_the_consumers_uses_read_committed(is_async
     engine = create_async_engine("sqlite+aiosqlite://") if is_async else create_engine("sqlite://")
     monkeypatch.setattr(engine.dialect, "name", "mysql")
     switched = []
-    monkeypatch.setattr(isolation, "_set_for_next_transaction", lambda connection: not switched.append(connection))
+    monkeypatch.setattr(isolation, "set_for_transaction", lambda connection, level: switched.append(connection))
 
     def switches(bind):
         switched.clear()

@@ -43,6 +43,35 @@ def test_the_limit_holds_only_for_handlers(given, expected, engine, make_engine,
     assert (seen, column(single, LIMIT)) == ([expected, expected], before)
 
 
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("name", ["wait", "idle_transaction", "idle_write_transaction", "idle_readonly_transaction"])
+def test_the_timeout_that_the_application_last_set_is_lowered_and_restored(
+    name, engine, make_engine, start_consumer, redis_client, effects
+):
+    single = make_engine(engine.url, pool_size=1, max_overflow=0)
+    query = f"SELECT @@{name}_timeout"
+    seen = []
+    start_consumer(lambda session, event: seen.append(session.scalar(text(query))), on=single)
+    for number, seconds in enumerate((3600, 60, 7200), 1):
+        execute(single, f"SET SESSION {name}_timeout = {seconds}")
+        add_numbers(redis_client, "A", [number])
+        wait_until(lambda: group_is_done(redis_client))
+        assert column(single, query) == [seconds]
+    assert seen == [600, 60, 600]
+
+
+@ON_ONE_DATABASE
+def test_unchanged_timeouts_are_read_once(engine, make_engine, start_consumer, redis_client, effects):
+    single = make_engine(engine.url, pool_size=1, max_overflow=0, pool_pre_ping=True)
+    listen(single, "checkout", lambda driver, entry, pooled: driver.cursor().execute("SET @tenant = 1"))
+    statements = []
+    listen(single, "before_cursor_execute", lambda connection, cursor, sql, *rest: statements.append(sql))
+    start_consumer(on=single)
+    add_numbers(redis_client, "A", [1, 2, 3])
+    effects.wait_for(3)
+    assert sum("SESSION.wait_timeout" in sql for sql in statements) == 1
+
+
 @pytest.mark.slow
 @ON_MYSQLDB_TOO
 @pytest.mark.usefixtures("short_limit")

@@ -3,10 +3,12 @@
 import asyncio
 import contextlib
 import contextvars
+import inspect
 import logging
+import operator
 
 import pytest
-from sqlalchemy import QueuePool, create_engine, text
+from sqlalchemy import Connection, QueuePool, create_engine, text
 from sqlalchemy import event as events
 from sqlalchemy.exc import ResourceClosedError
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -17,6 +19,7 @@ from tests.support.outbox import execute
 from tests.support.requirements import require_mysqlclient
 from tests.support.waiting import until
 from zzol_relay.base.database.connections.pool_share import PoolShare
+from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.consumers.sql.kept_connections import Borrower, KeptConnections, is_reused
 
 MODULE = "zzol_relay.consumers.sql.kept_connections"
@@ -91,8 +94,7 @@ async def shop(request, engine, engine_options, effects, make_shop, redis_client
 async def test_the_connection_is_set_up_once_and_restored_when_the_consumer_rests(shop, engine, effects, monkeypatch):
     def state():
         with shop.engine.connect() as connection:
-            # SQLAlchemy doesn't restore the level of an engine that autocommits.
-            return "AUTOCOMMIT" if connection.scalar(text("SELECT @@autocommit")) else connection.get_isolation_level()
+            return connection.scalar(text("SELECT @@autocommit")), connection.get_isolation_level()
 
     def step(session, number):
         assert sees_later_commits(session.connection(), engine)
@@ -106,6 +108,69 @@ async def test_the_connection_is_set_up_once_and_restored_when_the_consumer_rest
         await until(lambda: shop.engine.pool.checkedout() == 0)
         for _ in range(shop.engine.pool.checkedin()):
             assert await greenlet_spawn(state) == before
+    assert effects.of("A") == [1, 2, 3, 4, 5]
+
+
+async def test_the_level_that_the_application_last_set_is_restored(shop, monkeypatch):
+    def on_each_connection(work):
+        with contextlib.ExitStack() as stack:
+            return [work(stack.enter_context(shop.engine.connect())) for _ in range(5)]
+
+    async with shop.consuming():
+        for level in ("SERIALIZABLE", "READ UNCOMMITTED"):
+            set_level = operator.methodcaller("exec_driver_sql", f"SET SESSION TRANSACTION ISOLATION LEVEL {level}")
+            await greenlet_spawn(on_each_connection, set_level)
+            monkeypatch.setattr(f"{MODULE}._BUSY_GAP_SECONDS", 600)
+            await shop.handle(5)
+            assert shop.reused[-1]
+            monkeypatch.setattr(f"{MODULE}._BUSY_GAP_SECONDS", 0)
+            await until(lambda: shop.engine.pool.checkedout() == 0)
+            assert await greenlet_spawn(on_each_connection, Connection.get_isolation_level) == [level] * 5
+
+
+@pytest.mark.parametrize("engine_options", [{"connect_args": {"init_command": "SET completion_type = 'CHAIN'"}}])
+async def test_no_chained_transaction_passes_the_handlers_level_on(shop, engine):
+    def levels_are_read_committed():
+        with contextlib.ExitStack() as stack:
+            return [sees_later_commits(stack.enter_context(shop.engine.connect()), engine) for _ in range(5)]
+
+    await greenlet_spawn(levels_are_read_committed)
+    await greenlet_spawn(shop.engine.dispose)
+    async with shop.consuming():
+        await shop.handle(1)
+    assert await greenlet_spawn(levels_are_read_committed) == [False] * 5
+
+
+def select_with_driver(session, name):
+    selected = session.connection().connection.driver_connection.select_db(name)
+    if inspect.isawaitable(selected):
+        await_(selected)
+
+
+@pytest.mark.parametrize(
+    "select",
+    [
+        pytest.param(lambda session, name: through_session(session, f"/* a */ USE {name}"), id="session"),
+        pytest.param(lambda session, name: through_driver(session, f"use {name}"), id="cursor"),
+        pytest.param(select_with_driver, id="select_db"),
+    ],
+)
+async def test_a_database_that_a_handler_selects_does_not_reach_the_next_one(shop, engine, effects, select):
+    """Event 3 switches back. Event 4 first forgets to, and then fails before it can."""
+    calls = []
+
+    def step(session, number):
+        calls.append(number)
+        if number in (3, 4) and calls.count(number) <= 2:
+            select(session, "information_schema")
+        if number == 3:
+            select(session, engine.url.database)
+        if calls == [1, 2, 3, 4, 4]:
+            raise ValueError
+
+    async with shop.consuming(step):
+        await shop.handle(5)
+    assert calls == [1, 2, 3, 4, 4, 4, 5]
     assert effects.of("A") == [1, 2, 3, 4, 5]
 
 

@@ -82,38 +82,25 @@ async def test_tables_and_sequence_are_read_at_one_moment(kind, engine, database
     await asynchronous.dispose()
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("_scores")
-@pytest.mark.parametrize(
-    ("arguments", "level_afterwards", "commits"),
-    [
-        ({}, "REPEATABLE READ", 1),
-        ({"isolation_level": "READ COMMITTED"}, "READ COMMITTED", 2),
-        ({"connect_args": {"autocommit": True}}, "REPEATABLE READ", 2),
-    ],
-    ids=["default", "other level", "autocommit"],
-)
-async def test_the_level_is_set_back_only_if_the_engine_has_another(
-    arguments, level_afterwards, commits, engine, producer, make_relay, request
-):
+@pytest.mark.parametrize("level", ["READ COMMITTED", "SERIALIZABLE"])
+@pytest.mark.parametrize("setting", ["autocommit = 0", "autocommit = 1", "completion_type = 'CHAIN'"])
+async def test_the_connection_gets_its_own_level_back(level, setting, engine, producer, make_relay, request):
     def read(session):
         score(producer, engine, 1)
         return read_scores(session)
 
-    own = create_engine(engine.url, pool_size=1, max_overflow=0, **arguments)
+    own = create_engine(engine.url, pool_size=1, max_overflow=0)
     request.addfinalizer(own.dispose)
     with own.connect() as connection:
-        # As after a failover to a server with another default.
-        connection.exec_driver_sql("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
-        before = int(connection.exec_driver_sql("SHOW STATUS LIKE 'Com_commit'").one()[1])
+        connection.exec_driver_sql(f"SET SESSION TRANSACTION ISOLATION LEVEL {level}")
+        connection.exec_driver_sql(f"SET {setting}")
 
     assert await make_relay(own, start=False).snapshot("room:A", read) == Snapshot([], sequence=0)
 
     with own.connect() as connection:
-        # SQLAlchemy commits after each change of the level.
-        assert int(connection.exec_driver_sql("SHOW STATUS LIKE 'Com_commit'").one()[1]) - before == commits
-        assert connection.get_isolation_level() == level_afterwards
-        assert connection.connection.get_autocommit() == ("connect_args" in arguments)
+        assert connection.get_isolation_level() == level
+        assert connection.connection.get_autocommit() == (setting == "autocommit = 1")
 
 
 @pytest.mark.extended

@@ -4,15 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from sqlalchemy.exc import DBAPIError
-
-from zzol_relay.base.database.connections.errors import error_code
+from zzol_relay.base.database.connections.isolation_level import session_level, try_to_set_for_transaction
 from zzol_relay.base.errors import RecordingError
 from zzol_relay.django.databases import borrowed
 from zzol_relay.django.private import is_from_test_case
 
-_TRANSACTION_IN_PROGRESS = 1568
-_SHOW_ISOLATION_LEVEL = "SHOW SESSION VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation')"
 _TOO_LATE = (
     "this transaction has already begun under READ COMMITTED, so the state could include events after the position,"
     " which clients would get twice. Call position() first in the outermost atomic() block. With ATOMIC_REQUESTS, mark"
@@ -21,21 +17,18 @@ _TOO_LATE = (
 
 
 def begin_consistent_read(wrapper: Any) -> None:
-    """Switch the open ``atomic()`` block to REPEATABLE READ, or raise ``RecordingError`` if it's too late for that."""
+    """Switch the open ``atomic()`` block to at least REPEATABLE READ, or raise ``RecordingError`` if it's too late."""
     # A TestCase has begun its transaction long ago, and nothing else commits during a test.
     if wrapper.vendor != "mysql" or is_from_test_case(wrapper.atomic_blocks[0]):
         return
     connection = borrowed(wrapper)
-    try:
-        connection.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-    except DBAPIError as error:
-        if error_code(error) != _TRANSACTION_IN_PROGRESS:
-            raise
+    level = session_level(connection)
+    # Never lower the level that the application has chosen for its own statements.
+    if not try_to_set_for_transaction(connection, level if level == "SERIALIZABLE" else "REPEATABLE READ"):
         if is_consistent_read(wrapper):
             return
-        _, level = connection.exec_driver_sql(_SHOW_ISOLATION_LEVEL).all()[0]
-        if level.startswith("READ-"):
-            raise RecordingError(_TOO_LATE) from None
+        if level.startswith("READ "):
+            raise RecordingError(_TOO_LATE)
     wrapper.on_commit(_marker)
 
 

@@ -22,6 +22,7 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.consumers.handler_calls import converting_exit_exceptions
 from zzol_relay.consumers.sessions import ForeignScope
 from zzol_relay.consumers.sql.committing_statements import refuse_commit
+from zzol_relay.consumers.sql.current_database import CurrentDatabase
 from zzol_relay.consumers.transactions.savepoint import HandlerOutcome
 from zzol_relay.django.databases import borrowed
 from zzol_relay.django.idle_limit import limit_idle_time
@@ -121,20 +122,23 @@ class _Scope:
     def __init__(self, wrapper: Any, handler: Callable[[InboundEvent], object]) -> None:
         self._wrapper = wrapper
         self.connection = borrowed(wrapper)
+        # This comes first, because mysqlclient gets no command hook once the idle limit has replaced its methods.
+        self._current_database = CurrentDatabase(self.connection, is_pooled=False)
         self.idle_limit = limit_idle_time(wrapper, self.connection.dialect)
         self._handler = handler
 
     def call_handler(self, event: InboundEvent) -> object:
         pings = nullcontext() if self.idle_limit is None else self.idle_limit.allowing_pings()
-        with self._wrapper.execute_wrapper(self._refuse_commits), pings:
+        with self._wrapper.execute_wrapper(self._check_statement), pings:
             return self._handler(event)
 
     def keep_alive(self) -> None:
         if self.idle_limit is not None:
             self.idle_limit.keep_alive()
 
-    def _refuse_commits(self, execute: Callable[..., Any], statement: Any, *arguments: Any) -> Any:
+    def _check_statement(self, execute: Callable[..., Any], statement: Any, *arguments: Any) -> Any:
         refuse_commit(statement, self.connection.dialect)
+        self._current_database.before_statement(self.connection, statement)
         return execute(statement, *arguments)
 
     def keeps_isolation_level(self) -> bool:
@@ -164,7 +168,7 @@ class _Scope:
         stack = ExitStack()
         stack.enter_context(transaction.atomic(using=wrapper.alias))
         try:
-            with stack, _leaving_no_block_open(wrapper):
+            with stack, self._current_database.around_handler(), _leaving_no_block_open(wrapper):
                 yield outcome
                 if wrapper.needs_rollback:
                     # Django would silently roll back the handler's changes, and the event would count as applied.

@@ -18,7 +18,7 @@ from sqlalchemy import Dialect
 
 from zzol_relay.base.database.connections.borrowed import borrow
 from zzol_relay.base.database.connections.limits import ONLY_FOR_HANDLERS
-from zzol_relay.base.database.connections.statement_effects import may_have_several_results
+from zzol_relay.base.database.connections.statement_effects import may_have_several_results, may_set_idle_timeout
 from zzol_relay.consumers.sql.idle_limit import IdleLimit
 
 _ATTRIBUTE = "_zzol_relay_idle_limit"
@@ -87,7 +87,7 @@ class ThreadIdleLimit:
     def executing(self, statement: str | bytes) -> Iterator[None]:
         """Keep pings away while one of our cursors runs the statement."""
         with self.lock:
-            if self._is_in_handler and may_have_several_results(statement):
+            if self._is_in_handler and (may_have_several_results(statement) or may_set_idle_timeout(statement)):
                 self.lift()
             # These calls can nest, because staged events are written just before a statement.
             was_in_own_cursor = self._is_in_own_cursor

@@ -8,12 +8,13 @@ from sqlalchemy.orm import Session
 
 from loadtest.harness.proxy import HOST, TcpProxy
 from tests.support.consumers import ORDERS
-from tests.support.databases import ON_MARIADB_11_TOO
+from tests.support.databases import ON_MARIADB_11_TOO, ON_ONE_DATABASE
 from tests.support.waiting import wait_until
 from zzol_relay import Event, Settings
 from zzol_relay.base.database.connections import connection as connections
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import error_code, is_outage, outage_text
+from zzol_relay.base.database.connections.limits import limits_of_relay
 from zzol_relay.operations.sql.server_facts import read_database
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_MARIADB_11_TOO]
@@ -60,6 +61,15 @@ def test_the_server_ends_a_frozen_transaction_as_soon_as_the_manual_says(engine,
     database = Database(engine, Settings())
     assert database.read("test", text(f"SELECT @@{variable}")) == [(seconds,)]
     database.dispose()
+
+
+@ON_ONE_DATABASE
+def test_no_other_timeout_of_mariadb_overrides_the_idle_limit(engine):
+    with engine.connect() as connection:
+        connection.execute(text("SET idle_write_transaction_timeout = 3600, idle_readonly_transaction_timeout = 3600"))
+        connection.execute(text(f"SET SESSION {limits_of_relay(5.0)}"))
+        query = text("SELECT @@idle_write_transaction_timeout, @@idle_readonly_transaction_timeout")
+        assert connection.execute(query).one() == (0, 0)
 
 
 @pytest.mark.extended

@@ -1,7 +1,10 @@
 """Which statements the relay takes for a commit or a rollback."""
 
+from unittest.mock import Mock
+
 import pytest
 
+from zzol_relay.base.database.connections import statement_effects
 from zzol_relay.base.database.connections.statement_effects import (
     Effect,
     effect_of,
@@ -92,3 +95,18 @@ def test_which_statements_may_set_the_isolation_level(sql, expected):
 )
 def test_statements_with_several_results(sql, expected):
     assert may_have_several_results(sql) is may_have_several_results(sql.encode()) is expected
+
+
+def test_each_statement_of_a_script_is_searched_once(monkeypatch):
+    pattern = statement_effects._MAY_COMMIT
+    script = "SET @a=1;" * 1000
+    searched = []
+
+    def match(text, start, end=None):
+        searched.append(len(text[start:end]))
+        return pattern.match(text[start:end])
+
+    monkeypatch.setattr(statement_effects, "_MAY_COMMIT", Mock(match=match))
+    assert effect_of(script) is Effect.UNKNOWN
+    assert sum(searched) == len(script)
+    assert effect_of(f"{script} SET autocommit = 1") is Effect.MAY_COMMIT

@@ -12,4 +12,5 @@
 9. ``committing_statements``: refuses the statements that would commit a handler's transaction.
 10. ``missing_events``: finds the outbox rows of entries that are missing from Redis.
 11. ``idle_limit``: makes the server end the transaction of a frozen process.
+12. ``current_database``: switches back after a handler that has selected another database.
 """

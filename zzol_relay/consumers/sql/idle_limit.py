@@ -2,9 +2,11 @@
 
 | The connection | Extra statements per transaction |
 |---|---|
-| already has a ``wait_timeout`` of at most ten minutes | 0: the application's own limit applies, unchanged |
+| already has idle timeouts of at most ten minutes | 0: the application's own limit applies, unchanged |
 | belongs to the engine that the relay made from a URL | 0: it keeps the limit |
 | is any other | 2: the limit is set, and restored when the connection returns to the application's pool |
+
+A connection's own timeouts are read at its first transaction, and again after a command that may have changed them.
 """
 
 from __future__ import annotations
@@ -22,20 +24,27 @@ from sqlalchemy import Connection
 
 from zzol_relay.base.database.connections.before_command import Work, command_hook, is_mysqlclient, would_discard_rows
 from zzol_relay.base.database.connections.limits import ONLY_FOR_HANDLERS
-from zzol_relay.base.database.connections.statement_effects import KEEPALIVE
+from zzol_relay.base.database.connections.statement_effects import KEEPALIVE, may_set_idle_timeout
 from zzol_relay.base.database.sqlalchemy_private import call_at_checkin
 from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.consumers.sql.driver import send_to_driver
 
 IDLE_LIMIT_SECONDS = 600
 
-_ORIGINAL = "zzol_relay.wait_timeout"
 _IS_SET = "zzol_relay.has_idle_limit"
 _WATCH = "zzol_relay.command_watch"
+_TIMEOUTS = (
+    "wait_timeout",
+    # Inside a transaction, MariaDB prefers these unless they are 0. MySQL doesn't have them.
+    "idle_transaction_timeout",
+    "idle_write_transaction_timeout",
+    "idle_readonly_transaction_timeout",
+)
+_SELECT_TIMEOUTS = f"SELECT @@SESSION.wait_timeout /*M! , @@SESSION.{', @@SESSION.'.join(_TIMEOUTS[1:])} */"
 
 
 class IdleLimit:
-    """Lowers ``wait_timeout`` for the connection's open transaction. Callers must prevent concurrent statements."""
+    """Lowers the idle timeouts for the connection's open transaction. Callers must prevent concurrent statements."""
 
     def __init__(self, connection: Connection) -> None:
         self._info = info = connection.info
@@ -45,13 +54,21 @@ class IdleLimit:
         self._async_lock = asyncio.Lock() if connection.dialect.is_async else None
         if self.is_set or connection.dialect.name == "sqlite" or _has_unbuffered_cursors(connection):
             return
-        if _ORIGINAL not in info:
-            info[_ORIGINAL] = int(connection.exec_driver_sql("SELECT @@SESSION.wait_timeout").scalar_one())
-        if info[_ORIGINAL] <= IDLE_LIMIT_SECONDS:
+        is_shared = not connection.get_execution_options().get(ONLY_FOR_HANDLERS)
+        hook = command_hook(connection)
+        if hook is None and is_shared:
             return
-        send_to_driver(connection, f"SET SESSION wait_timeout = {IDLE_LIMIT_SECONDS}")
+        if _WATCH not in info:
+            info[_WATCH] = _CommandWatch()
+            if hook is not None:
+                hook.add(info[_WATCH])
+        watch: _CommandWatch = info[_WATCH]
+        watch.read_timeouts(connection, None if hook is None else hook.session_id())
+        if not watch.lowering:
+            return
+        send_to_driver(connection, watch.lowering)
         info[_IS_SET] = True
-        if not connection.get_execution_options().get(ONLY_FOR_HANDLERS):
+        if is_shared:
             call_at_checkin(connection, lambda driver: self.lift())
 
     @property
@@ -59,10 +76,10 @@ class IdleLimit:
         return _IS_SET in self._info
 
     def lift(self, through: Connection | None = None) -> None:
-        """Restore the connection's own ``wait_timeout``. A command hook must send this ``through`` its connection."""
+        """Restore the connection's own timeouts. A command hook must send this ``through`` its connection."""
         if not self._info.pop(_IS_SET, False):
             return
-        statement = f"SET SESSION wait_timeout = {self._info[_ORIGINAL]}"
+        statement = self._info[_WATCH].restoring
         if through is None:
             self._send(statement)
             return
@@ -104,24 +121,47 @@ class _CommandWatch:
 
     rank = "~"
     """After the pending events, whose listener then knows that it is in the middle of a command."""
-    listener: weakref.WeakMethod[Callable[[str | bytes], Work | None]]
+
+    def __init__(self) -> None:
+        self.listener: Callable[[], Callable[[str | bytes], Work | None] | None] = lambda: None
+        self.lowering = ""
+        """The statement that sets the limit, or an empty string if the connection's own timeouts are short enough."""
+        self.restoring = ""
+        self._is_current = False
+        self._session_id: int | None = None
+
+    def read_timeouts(self, connection: Connection, session_id: int | None) -> None:
+        """Update ``lowering`` and ``restoring`` if the timeouts may have changed, or the driver has reconnected."""
+        if self._is_current and session_id == self._session_id:
+            return
+        values = map(int, connection.exec_driver_sql(_SELECT_TIMEOUTS).one())
+        too_long = {name: value for name, value in zip(_TIMEOUTS, values, strict=False) if value > IDLE_LIMIT_SECONDS}
+        self.lowering = _set_statement(dict.fromkeys(too_long, IDLE_LIMIT_SECONDS))
+        self.restoring = _set_statement(too_long)
+        self._is_current = True
+        self._session_id = session_id
 
     def before_command(self, sql: str | bytes) -> Work | None:
+        if may_set_idle_timeout(sql):
+            text = sql if isinstance(sql, str) else sql.decode(errors="replace")
+            if text not in (self.lowering, self.restoring):
+                self._is_current = False
         listener = self.listener()
         return None if listener is None else listener(sql)
 
 
+def _set_statement(timeouts: dict[str, int]) -> str:
+    assignments = ", ".join(f"{name} = {seconds}" for name, seconds in timeouts.items())
+    return f"SET SESSION {assignments}" if timeouts else ""
+
+
 def watch_commands(connection: Connection, listener: Callable[[str | bytes], Work | None]) -> bool:
-    """Tell a method, instead of the previous one, about the driver's commands. Return False if that's impossible."""
-    hook = command_hook(connection)
-    if hook is None:
-        return False
-    is_new = _WATCH not in connection.info
-    watch = connection.info.setdefault(_WATCH, _CommandWatch())
-    watch.listener = weakref.WeakMethod(listener)
-    if is_new:
-        hook.add(watch)
-    return True
+    """Tell a method, instead of the previous one, about the driver's commands. Return False if that's impossible.
+
+    The limit must be set.
+    """
+    connection.info[_WATCH].listener = weakref.WeakMethod(listener)
+    return command_hook(connection) is not None
 
 
 @contextmanager

@@ -3,7 +3,7 @@
 | Engine | Extra round trips |
 |---|---|
 | Already uses READ COMMITTED | 0 |
-| Has another level as an execution option, or autocommits | 4 or more: SQLAlchemy sets and restores the session level |
+| Autocommits | 4: like the next row, but autocommit is also read, turned off and restored |
 | Any other | 1: the level is set for the next transaction only, so there is nothing to restore |
 
 A busy consumer sets the session level once for many transactions (see ``kept_connections``).
@@ -15,17 +15,14 @@ import functools
 from typing import Any
 
 from sqlalchemy import Connection, Engine, event
-from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from zzol_relay.base.database.connections.errors import error_code
-from zzol_relay.base.database.connections.foreign_session import in_autocommit, switch_level
+from zzol_relay.base.database.connections.isolation_level import set_for_transaction, set_until_checkin
 from zzol_relay.base.database.connections.pools import protect_pool
 from zzol_relay.base.database.sqlalchemy_private import level_of_engine
 from zzol_relay.consumers.sql.kept_connections import is_kept, is_reused, watch_level
 
 _LEVEL = "READ COMMITTED"
-_IN_TRANSACTION = 1568
 
 
 def read_committed(engine: Engine | AsyncEngine) -> Engine | AsyncEngine:
@@ -65,31 +62,11 @@ def _connect(engine: Engine, option_of_engine: str | None) -> Connection:
 
 def _set_level(option_of_engine: str | None, connection: Connection) -> None:
     vars(connection).pop("get_isolation_level", None)
-    if connection.get_execution_options().get("isolation_level") != option_of_engine:
+    if connection.get_execution_options().get("isolation_level") not in (option_of_engine, _LEVEL):
         # A handler opened another connection from its session's engine and chose its own level. Leave that alone.
         return
-    if option_of_engine is not None or is_kept(connection) or in_autocommit(connection):
-        switch_level(connection, _LEVEL)
+    if is_kept(connection):
+        set_until_checkin(connection, _LEVEL)
         watch_level(connection)
-        return
-    if _set_for_next_transaction(connection):
-        return
-    # A pool listener has started a transaction by reading a table. End that transaction and try again.
-    driver: Any = connection.connection
-    driver.commit()
-    if not _set_for_next_transaction(connection):
-        # With completion_type = CHAIN, every commit starts a new transaction, so set the level on the session instead.
-        switch_level(connection, _LEVEL)
-
-
-def _set_for_next_transaction(connection: Connection) -> bool:
-    """Set the isolation level for the next transaction. Return False if a transaction is already open."""
-    try:
-        connection.exec_driver_sql(f"SET TRANSACTION ISOLATION LEVEL {_LEVEL}")
-    except DBAPIError as error:
-        if error_code(error) != _IN_TRANSACTION:
-            raise
-        return False
-    # SQLAlchemy's own method would query the server, which reports the session's level rather than the transaction's.
-    vars(connection)["get_isolation_level"] = lambda: _LEVEL
-    return True
+    else:
+        set_for_transaction(connection, _LEVEL)

@@ -20,9 +20,15 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from zzol_relay.base.database.connections.before_command import Work
 from zzol_relay.base.database.connections.errors import ConnectionLostError, RolledBackError, is_retryable
-from zzol_relay.base.database.connections.statement_effects import Effect, effect_of, may_have_several_results
+from zzol_relay.base.database.connections.statement_effects import (
+    Effect,
+    effect_of,
+    may_have_several_results,
+    may_set_idle_timeout,
+)
 from zzol_relay.base.database.connections.tcp_limits import Interrupter
 from zzol_relay.consumers.sql.committing_statements import refuse_commit
+from zzol_relay.consumers.sql.current_database import CurrentDatabase
 from zzol_relay.consumers.sql.idle_limit import IdleLimit, watch_commands
 from zzol_relay.consumers.transactions.cursors import BufferedCursor, GuardedCursor, StreamCursor, is_stream
 from zzol_relay.consumers.transactions.gate import Gate, State, StillInUseError
@@ -63,12 +69,14 @@ class SessionGuard:
         self._keeps_late_connection = False
         self._late_streams = 0
         self._idle_limit: IdleLimit | None = None
+        self.current_database: CurrentDatabase
         self._pooled: Any = None
         self._running_statements = 0
 
     def attach(self, session: Session, connection: Connection) -> None:
         self._session = weakref.ref(session)
         vars(session)["_zzol_relay_guard"] = self
+        self.current_database = CurrentDatabase(connection, is_pooled=True)
         self._idle_limit = IdleLimit(connection)
         if self._idle_limit.is_set and not watch_commands(connection, self._before_command):
             self._idle_limit.lift()
@@ -118,11 +126,11 @@ class SessionGuard:
         return open_cursor(*arguments, **keywords)
 
     def _before_command(self, sql: str | bytes) -> Work | None:
-        """Also lift the limit before a command that can leave results unread, or that bypasses SQLAlchemy."""
+        """Also lift the limit before a command that can leave results unread, sets a timeout or bypasses SQLAlchemy."""
         if self.gate.state is not State.OPEN or self._idle_limit is None or not self._idle_limit.is_set:
             return None
         if self._running_statements:
-            return self._lift_limit if may_have_several_results(sql) else None
+            return self._lift_limit if may_have_several_results(sql) or may_set_idle_timeout(sql) else None
         # Our own ping has no effect.
         return None if effect_of(sql) is Effect.NONE else self._lift_limit
 
@@ -313,6 +321,8 @@ class SessionGuard:
             if is_guest and any(_is_open(each()) for each in self._streams):
                 # The driver drops a stream's unread rows before it runs another statement.
                 self._note_interference()
+            if arguments:
+                self.current_database.before_statement(connection, arguments[0])
             if gate.is_async:
                 result = send(*arguments, **keywords)
             else:

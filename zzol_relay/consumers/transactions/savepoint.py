@@ -74,7 +74,7 @@ class Savepoints:
         time_limit = _NO_LIMIT if timeout is None else timeout.enforce(self._connection)
         outcome = HandlerOutcome()
         try:
-            with time_limit:
+            with self._guard.current_database.around_handler(), time_limit:
                 waits = False
                 try:
                     yield outcome

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from sqlalchemy import Connection, Executable, bindparam, select
 from sqlalchemy.orm import Session
 
-from zzol_relay.base.database.connections.foreign_session import ensure_level
+from zzol_relay.base.database.connections.isolation_level import set_for_transaction
 from zzol_relay.base.database.tables import Tables
 
 
@@ -32,7 +32,7 @@ def read_at_one_moment(
         # The SQLite driver doesn't begin a transaction for reads, so force one with a savepoint.
         connection.begin_nested()
     else:
-        ensure_level(connection, "REPEATABLE READ")
+        set_for_transaction(connection, "REPEATABLE READ")
     recorded = last_recorded(connection, tables, channel)
     handled = None
     if consumer is not None:

@@ -3,18 +3,10 @@
 from __future__ import annotations
 
 import functools
-from typing import Any
 
-from sqlalchemy import Connection, Engine
-from sqlalchemy.engine.interfaces import IsolationLevel
+from sqlalchemy import Connection
 
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.sqlalchemy_private import (
-    call_at_checkin,
-    connect_arguments,
-    custom_creator,
-    level_of_engine,
-)
 from zzol_relay.base.database.tables import Tables
 
 _KEY = "zzol_relay.on_latest"
@@ -47,42 +39,6 @@ def in_autocommit(connection: Connection) -> bool:
     return requested_level == "AUTOCOMMIT" or (
         requested_level is None and get_autocommit is not None and get_autocommit() is True
     )
-
-
-def switch_level(connection: Connection, level: str) -> None:
-    """Change the isolation level until the connection returns to its pool. Call ``protect_pool`` first.
-
-    SQLAlchemy restores the level at check-in, but not driver-level autocommit, so we restore that ourselves. Otherwise
-    the application's later writes on this connection would never be committed.
-    """
-    if in_autocommit(connection) and _connects_in_autocommit(connection.engine):
-        # Register this first, so that it runs after SQLAlchemy's callback has restored the level.
-        call_at_checkin(connection, lambda driver: driver.autocommit(True))
-    connection.execution_options(isolation_level=level)
-
-
-def ensure_level(connection: Connection, level: IsolationLevel) -> None:
-    """Like ``switch_level``, but skip the reset at check-in (two round trips) if it would restore the same level.
-
-    The level is always set, because the application may have changed it with raw SQL, and a failover can change the
-    server's default.
-    """
-    dialect = connection.dialect
-    reset_level = level_of_engine(dialect) or dialect.default_isolation_level
-    has_option = "isolation_level" in connection.get_execution_options()
-    if reset_level != level or has_option or in_autocommit(connection) or connection.in_transaction():
-        switch_level(connection, level)
-        return
-    driver: Any = connection.connection.dbapi_connection
-    dialect.set_isolation_level(driver, level)
-
-
-def _connects_in_autocommit(engine: Engine) -> bool:
-    """Return whether the connect arguments enable autocommit. The server's status flag is wrong behind some proxies."""
-    if custom_creator(engine) is not None:
-        return False
-    _, arguments = connect_arguments(engine)
-    return bool(arguments.get("autocommit"))
 
 
 def qualified_tables(database: Database, connection: Connection) -> Tables:

@@ -36,6 +36,8 @@ def limits_of_relay(timeout: float) -> str:
         # Without idle timeouts, a process that freezes or loses its network mid-transaction would hold its row locks
         # for hours. Only MariaDB has a separate timeout for idle transactions.
         f" wait_timeout = {_IDLE_TIMEOUT_SECONDS} /*M! , idle_transaction_timeout = {_IDLE_TRANSACTION_SECONDS} */"
+        # MariaDB's timeouts for transactions that have or haven't written would take precedence.
+        " /*M! , idle_write_transaction_timeout = 0, idle_readonly_transaction_timeout = 0 */"
         f" {_statement_limit(timeout)}"
     )
 

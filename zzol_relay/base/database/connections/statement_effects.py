@@ -8,7 +8,7 @@ from __future__ import annotations
 import enum
 import itertools
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 
 class Effect(enum.Enum):
@@ -58,6 +58,8 @@ _WHOLE_STATEMENT = re.compile(
 _ORDINARY = re.compile(rf"{_PREFIX} (?:SELECT|INSERT|UPDATE|DELETE|REPLACE|WITH) \b".encode(), _FLAGS)
 _MAY_SET_LEVEL = re.compile(rb"ISOLATION | AUTOCOMMIT | \b (?:CALL|EXECUTE) \b", _FLAGS)
 """A procedure or a prepared statement can set the level too."""
+_MAY_SET_IDLE_TIMEOUT = re.compile(rb"\b (?:WAIT_TIMEOUT | IDLE_\w+_TIMEOUT | CALL | EXECUTE) \b", _FLAGS)
+_USE = re.compile(rf"{_PREFIX} USE \b".encode(), _FLAGS)
 _RUNS_OTHER_STATEMENTS = re.compile(rb"\b (?:CALL|EXECUTE) \b", _FLAGS)
 _SEMICOLON_OR_TEXT = re.compile(
     rf"""; | '[^'\\]*+(?:\\.[^'\\]*+)*+' | "[^"\\]*+(?:\\.[^"\\]*+)*+" | `[^`]*+` | {_COMMENT}
@@ -78,19 +80,26 @@ def effect_of(sql: str | bytes) -> Effect:
     if whole := _WHOLE_STATEMENT.fullmatch(text):
         assert whole.lastgroup is not None
         return Effect[whole.lastgroup]
-    for start in _statement_starts(text):
-        if _MAY_COMMIT.match(text, start):
+    for start, end in _statements(text):
+        if _MAY_COMMIT.match(text, start, end):
             return Effect.MAY_COMMIT
     return Effect.UNKNOWN
 
 
 def may_set_level(sql: str | bytes) -> bool:
     """Return whether one of the statements may change the session's isolation level or autocommit mode."""
+    return _mentions(_MAY_SET_LEVEL, sql)
+
+
+def may_set_idle_timeout(sql: str | bytes) -> bool:
+    """Return whether one of the statements may change how long the server lets the session idle."""
+    return _mentions(_MAY_SET_IDLE_TIMEOUT, sql)
+
+
+def selects_database(sql: str | bytes) -> bool:
+    """Return whether one of the statements is ``USE``."""
     text = sql.encode(errors="replace") if isinstance(sql, str) else sql
-    for start in _statement_starts(text):
-        if not _ORDINARY.match(text, start):
-            return _MAY_SET_LEVEL.search(text, start) is not None
-    return False
+    return any(_USE.match(text, start, end) for start, end in _statements(text))
 
 
 def may_have_several_results(sql: str | bytes) -> bool:
@@ -100,6 +109,22 @@ def may_have_several_results(sql: str | bytes) -> bool:
     if second is not None and text[second:].strip():
         return True
     return not _ORDINARY.match(text) and _RUNS_OTHER_STATEMENTS.search(text) is not None
+
+
+def _mentions(words: re.Pattern[bytes], sql: str | bytes) -> bool:
+    """Search the text from its first statement that does more than read or write rows."""
+    text = sql.encode(errors="replace") if isinstance(sql, str) else sql
+    for start, end in _statements(text):
+        if not _ORDINARY.match(text, start, end):
+            return words.search(text, start) is not None
+    return False
+
+
+def _statements(text: bytes) -> Iterable[tuple[int, int]]:
+    """Return each statement's start and end. A pattern that ran past the end would make a scan quadratic."""
+    if b";" not in text:
+        return [(0, len(text))]
+    return itertools.pairwise(itertools.chain(_statement_starts(text), [len(text)]))
 
 
 def _statement_starts(text: bytes) -> Iterator[int]:
