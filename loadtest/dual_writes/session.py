@@ -7,6 +7,7 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Literal
 
 import redis
@@ -25,6 +26,8 @@ __all__ = ["Outcome", "Schedule", "outcome_of", "run"]
 
 _START_TIMEOUT = 120.0
 _SETTLE_TIMEOUT = 30.0
+_HISTORY_SIZE = 20_000
+"""Lets the clients read their rooms' history, and is too large to limit their recovery."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -85,7 +88,7 @@ def _run(way: Way, schedule: Schedule, services: Services) -> Outcome:
     with engine.begin() as connection:
         connection.execute(text(f"CREATE TABLE {TABLE} (id BIGINT AUTO_INCREMENT PRIMARY KEY, event_id BINARY(16))"))
     with Processes() as hub, Processes() as clients, Processes() as backend:
-        hub.start(1, hub_server, url, server.url)
+        hub.start(1, partial(hub_server, history=_HISTORY_SIZE), url, server.url)
         port = hub.receive(_START_TIMEOUT)[0]
         clients.start(1, listen, port)
         clients.receive(_START_TIMEOUT)

@@ -120,7 +120,13 @@ def require_exactly_once(clients: Processes, received: Received, wanted: int) ->
 
 
 def hub_server(
-    pipe: Connection, number: int, database_url: str, redis_url: str, port: int = 0, stream: Stream = _STREAM
+    pipe: Connection,
+    number: int,
+    database_url: str,
+    redis_url: str,
+    port: int = 0,
+    stream: Stream = _STREAM,
+    history: int | None = None,
 ) -> None:
     """Serve the relay's hub with the websockets library. Any client may subscribe and publish."""
     dropped: list[str] = []
@@ -137,7 +143,7 @@ def hub_server(
             await relay.publish(member.channel, "message", data)
 
         async with (
-            relay.hub("room", tokens=None, publish=forward) as hub,
+            relay.hub("room", tokens=None, publish=forward, rules={"room": Rules(history=history)}) as hub,
             serve(hub.websocket_handler, "127.0.0.1", port, backlog=2048, **hub.websocket_options) as server,
         ):
             yield server

@@ -7,6 +7,7 @@ from socketio.packet import Packet
 from tests.support.hub import serving
 from zzol_relay import Stream
 from zzol_relay.django.channels.mailboxes import Discard, Send
+from zzol_relay.hub import Rules
 from zzol_relay.socketio import commands
 
 MESSAGES = [msgspec.msgpack.encode({f"key {n}": "secret" for n in range(size)}) for size in (1, 7, 15, 16)]
@@ -25,7 +26,7 @@ OWN = [{"type": "send", "message": "Hello", "channel": "general"}, {"type": "emi
 @pytest.mark.parametrize("durable", [False, True])
 async def test_clients_get_none_of_an_adapters_events(sqlite_engine, make_relay, durable, caplog):
     relay = make_relay(sqlite_engine, [Stream(name="room", durable=durable)], start=False)
-    async with relay, serving(relay) as server:
+    async with relay, serving(relay, rules={"room": Rules(history=100)}) as server:
         eve = await server.peer("all")
         for data in [*map(msgspec.to_builtins, PRIVATE), *OWN]:
             with relay.begin(sqlite_engine) as connection:

@@ -56,7 +56,8 @@ async def village(page, engine, relay_tables, redis_server, monkeypatch):
     monkeypatch.setenv("DATABASE_URL", engine.url.set(drivername="mysql+asyncmy").render_as_string(hide_password=False))
     monkeypatch.setenv("GAME_KEY", KEY)
     wolves = page("clients/private-data.md")
-    exec(wolves.programs["wolves.py"], wolves.names)
+    # The rule lets the test check the history for leaks too.
+    exec(wolves.programs["wolves.py"].replace("Rules(", "Rules(history=100, "), wolves.names)
     async_engine, sessions = wolves.names["engine"], wolves.names["sessions"]
     wolves.names["Base"].metadata.create_all(engine)
     async with sessions.begin() as session:

@@ -18,7 +18,7 @@ from tests.support.waiting import MAX_WAIT, until
 from zzol_relay import Stream
 from zzol_relay.base.background.threads import call_on_thread
 from zzol_relay.dashboard import Viewer
-from zzol_relay.hub import Forward, Grant, RefusedError, Snapshot
+from zzol_relay.hub import Forward, Grant, RefusedError, Rules, Snapshot
 
 
 class Name(str):
@@ -392,7 +392,7 @@ async def test_an_unsubscribe_callback_can_empty_a_large_room(serve):
 
 
 async def test_changing_the_result_of_history_does_not_affect_other_readers(serve):
-    server = await serve()
+    server = await serve(rules={"room": Rules(history=100)})
     peer = await server.peer("A")
     await server.relay.publish("room:A", "said", 1)
     await peer.has(1)

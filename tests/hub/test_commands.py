@@ -6,6 +6,7 @@ import time
 from types import SimpleNamespace
 from typing import Any
 
+import jwt
 import msgspec
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -30,7 +31,9 @@ async def test_a_channel_needs_a_token_that_allows_it(serve):
     peer = await server.open()
     assert (await peer.subscribe("A", token=TOKENS.issue("ann", channel="room:A")))["message"] == "connect first"
     assert (await peer.ask("connect", token=TOKENS.issue("ann", lifetime=-9)))["code"] == 109
-    assert (await peer.ask("connect", token=TOKENS.issue("ann", allow=["room:A", "room:*"])))["expires"]
+    # Another issuer may sign a wildcard, which opens nothing.
+    claims = {"sub": "ann", "allow": ["room:A", "room:*"], "exp": 9e9}
+    assert (await peer.ask("connect", token=jwt.encode(claims, b"k" * 32)))["expires"]
     for token, code in {
         None: 103,
         "forged": 103,

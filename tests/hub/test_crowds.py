@@ -11,7 +11,7 @@ from tests.hub.wires import SIZE, ask_all, spy, users
 from tests.support.hub import NEIGHBOUR, TOKENS, add
 from tests.support.waiting import until
 from zzol_relay.base.events.client_info import ClientInfo
-from zzol_relay.hub import Member, Snapshot
+from zzol_relay.hub import Member, Rules, Snapshot
 from zzol_relay.hub.control import directives
 from zzol_relay.hub.presence import presence
 from zzol_relay.hub.redis import registry
@@ -90,7 +90,7 @@ async def test_a_join_does_not_look_at_all_members(serve, connect, monkeypatch):
 @pytest.mark.extended
 @pytest.mark.parametrize("command", ["subscribe", "presence", "history"])
 async def test_another_room_is_answered_before_most_of_a_crowd(command, serve, connect):
-    server = await serve()
+    server = await serve(rules={"room": Rules(history=100)})
     crowd, (other,) = await connect(server, users()), await connect(server, ["other"])
     await ask_all(crowd, "subscribe")
     await ask_all([other], "subscribe", "room:B")
@@ -181,7 +181,7 @@ async def test_what_comes_while_a_client_waits_for_its_turn_is_not_lost(how, ser
 @pytest.mark.extended
 async def test_a_crowd_shares_the_read_of_a_history(serve, connect, redis_client, monkeypatch):
     add(redis_client, "A", 1, 2)
-    crowd = await connect(await serve(), users(50))
+    crowd = await connect(await serve(rules={"room": Rules(history=100)}), users(50))
     await ask_all(crowd, "subscribe")
     reads = spy(monkeypatch, HistoryReader, "read")
     assert {len(each["publications"]) for each in await ask_all(crowd, "history", limit=5)} == {2}

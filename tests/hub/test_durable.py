@@ -199,7 +199,7 @@ async def test_a_long_way_back_comes_in_pages_and_survives_a_cut(backend):
 @pytest.mark.extended
 async def test_a_client_that_is_behind_gets_direct_events_and_may_refresh_its_token(backend, outbox, no_checks):
     server = await backend.serve(anonymous=True)
-    ann, token = await server.open(), TOKENS.issue("", channel="room:A")
+    ann, token = await server.open(), TOKENS.issue("", channel="room:A", anonymous=True)
     await ann.ask("connect")
     assert "epoch" in await ann.subscribe(token=token)
     outbox.open.clear()
@@ -632,10 +632,11 @@ async def test_history_pages_through_all_that_the_outbox_has(on_mysql):
     on_mysql.delete("sequence IN (1, 3, 4)")
     kept = [number for number in range(2, 601) if number not in (3, 4, 7)]
     server = await on_mysql.serve()
-    ann = await server.peer("A")
+    assert offsets(await server.hub.history("room:A", -1)) == kept[:256]
+    ann = await (await on_mysql.serve(rules={"room": Rules(history=1000)})).peer("A")
     for reverse in (False, True, False):
         got, since = [], {}
-        while page := offsets(await ann.ask("history", channel="room:A", limit=-1, reverse=reverse, **since)):
+        while page := offsets(await ann.ask("history", channel="room:A", limit=256, reverse=reverse, **since)):
             assert len(page) <= 256
             got += page
             since = {"since": {"offset": page[-1], "epoch": on_mysql.epoch}}

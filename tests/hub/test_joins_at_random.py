@@ -46,7 +46,7 @@ class Run:
 
     async def start(self, serve, exits):
         streams = [Stream(name="room", durable=self.durable)]
-        rules = {"room": Rules(without_subscription=["history"])}
+        rules = {"room": Rules(history=10_000, without_subscription=["history"])}
         self.writer = self.make_relay(self.engine, streams, start=False, mode="polling")
         exits.push_async_exit(self.writer)
         self.writer.run_once()

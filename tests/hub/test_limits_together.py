@@ -7,7 +7,7 @@ import pytest
 from tests.support.hub import NEIGHBOUR, TOKENS, add
 from tests.support.timeouts import SHORT
 from tests.support.waiting import until
-from zzol_relay.hub import Limits, Snapshot
+from zzol_relay.hub import Limits, Rules, Snapshot
 
 LARGEST = "x" * (256 * 1024 - 2)
 ROOMS = [f"R{number}" for number in range(Limits().subscriptions)]
@@ -21,7 +21,7 @@ def data_of(history):
 @pytest.mark.extended
 @pytest.mark.parametrize("adapter", ["websockets", "asgi"])
 async def test_the_largest_event_is_delivered_recovered_and_in_the_history(adapter, serve):
-    server = await serve(adapter)
+    server = await serve(adapter, rules={"room": Rules(history=100)})
     peer = await server.peer("A")
     away = await server.peer(like=peer)
     await server.relay.publish("room:A", "t" * 128, LARGEST)
@@ -63,7 +63,7 @@ async def test_a_client_recovers_over_exactly_history_entries(missed, recovered,
 
 @pytest.mark.extended
 async def test_a_client_with_all_channels_recovers_and_reads_their_histories_at_once(serve, redis_client):
-    server = await serve(max_buffered=100_000, presence=True, **LONG_TIMEOUTS)
+    server = await serve(max_buffered=100_000, presence=True, rules={"room": Rules(history=100)}, **LONG_TIMEOUTS)
     away = await server.peer(*ROOMS)
     await away.cut()
     for room in ROOMS:
@@ -114,7 +114,7 @@ async def test_one_message_above_the_buffer_does_not_close_a_client(latest, serv
 
 @pytest.mark.extended
 async def test_a_client_that_does_not_read_is_told_to_ask_again(serve):
-    server = await serve(max_buffered=2_000_000, command_timeout=SHORT)
+    server = await serve(max_buffered=2_000_000, command_timeout=SHORT, rules={"room": Rules(history=100)})
     slow = await server.deaf_peer()
     server.hub.send("room:A", "x" * 950_000)
     asked = asyncio.create_task(slow.ask("history", channel="room:A"))

@@ -92,11 +92,12 @@ async def test_a_binary_hub_must_say_that_the_stream_is_not(serve):
 
 
 async def test_live_events_recovery_and_history(serve, redis_client):
-    server = await serve(rules=RULES)
+    rules = {"room": Rules(per_user="hands", history=100)}
+    server = await serve(rules=rules)
     peers = {user: await server.peer("A", user=user) for user in VIEWS}
     start = dict(peers["ann"].positions["room:A"])
     add(redis_client, "A", DEALT)
-    other = await serve(rules=RULES)
+    other = await serve(rules=rules)
     for user, view in VIEWS.items():
         await peers[user].has(view)
         for each in (server, other):
@@ -284,7 +285,8 @@ async def test_a_hub_without_the_rule_filters_from_its_start(serve, redis_client
         await ruled.relay.__aenter__()
         await asyncio.to_thread(ruled.relay.beat)
     add(redis_client, "A", DEALT)
-    server = await serve(rules={"room": Rules(per_user=own_field)}, snapshot=lambda member: Snapshot(DEALT))
+    rules = {"room": Rules(per_user=own_field, history=100)}
+    server = await serve(rules=rules, snapshot=lambda member: Snapshot(DEALT))
     ann = await server.peer()
     assert "bob" not in (await ann.subscribe())["data"]["hands"]
     history = await ann.ask("history", channel="room:A", limit=-1)

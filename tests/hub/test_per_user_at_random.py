@@ -82,7 +82,7 @@ class SocketClient:
 
     async def come(self, server):
         self.exits = contextlib.AsyncExitStack()
-        token = TOKENS.issue(self.user, allow=["room"])
+        token = TOKENS.issue(self.user, allow=["room"], anonymous=True)
         self.wire = await self.exits.enter_async_context(Tapped.open(server.url, token, self.binary))
         self.wire.client = self
         recovers = bool(self.position)
@@ -140,7 +140,7 @@ class Page:
         return [json.loads(event.data) for each in self.responses for event in each.events if event.name == "message"]
 
     async def come(self, server):
-        token = TOKENS.issue(self.user, allow=["room"])
+        token = TOKENS.issue(self.user, allow=["room"], anonymous=True)
         self.exits = await self.listen(f"http://127.0.0.1:{server.port}", CHANNEL, id=self.id, token=token)
         self.responses.append(self.exits)
         await until(lambda: self.exits.events)
@@ -174,12 +174,12 @@ async def test_each_client_gets_all_its_own_secrets_and_no_other(serve, make_rel
         backend = new_relay()
         backend.run_once()
         options = {
-            "rules": {"room": Rules(per_user="hands")},
+            "rules": {"room": Rules(per_user="hands", history=1000)},
             "snapshot": lambda member: Snapshot(dealer.deal()),
             "messages_per_second": 10_000,
         }
         # One server recovers from its memory, and the other from Redis or the outbox.
-        servers = [await serve("listener", new_relay(), replay_entries=size, **options) for size in (1000, 2)]
+        servers = [await serve("listener", new_relay(), replay_bytes=size, **options) for size in (10**6, 500)]
         listen = await stack.enter_async_context(event_source.listeners())
         clients = [SocketClient(user, binary) for user in USERS for binary in (False, True)]
         clients += [Page(user, listen) for user in USERS]

@@ -9,7 +9,7 @@ import pytest
 from tests.support.hub import ELSEWHERE, NEIGHBOUR, add, key
 from tests.support.waiting import until
 from zzol_relay import BrokerUnavailableError
-from zzol_relay.hub import Forward, Limits, NotRecoverableError
+from zzol_relay.hub import Forward, Limits, NotRecoverableError, Rules
 from zzol_relay.hub.rooms.positions import entry_id_of, offset_of
 from zzol_relay.hub.rooms.publication import Publication
 from zzol_relay.hub.rooms.replay_buffer import BufferUsage, ReplayBuffer
@@ -270,7 +270,7 @@ async def test_render_can_say_that_an_entry_is_not_recoverable(serve, redis_clie
 
 async def test_history_honors_limit_since_and_reverse(serve, redis_client):
     offsets = [offset_of(each) for each in add(redis_client, "A", *range(7))]
-    peer = await (await serve(replay_entries=4)).peer("A")
+    peer = await (await serve(replay_entries=4, rules={"room": Rules(history=4)})).peer("A")
 
     async def history(**request):
         result = await peer.ask("history", channel="room:A", **request)
@@ -301,7 +301,7 @@ async def test_a_client_finds_its_own_publication_in_the_history_of_each_channel
         await catch_up(shard)
 
     rooms = ["A", ELSEWHERE]
-    peer = await (await serve(publish=Forward())).peer(*rooms)
+    peer = await (await serve(publish=Forward(), rules={"room": Rules(history=100)})).peer(*rooms)
     for room in rooms:
         await peer.ask("publish", channel=f"room:{room}", data=room)
     monkeypatch.setattr(HubShard, "catch_up", spy)

@@ -10,7 +10,7 @@ from tests.support.outbox import execute
 from tests.support.streams import statuses
 from tests.support.waiting import until, wait_until
 from zzol_relay import Stream
-from zzol_relay.hub import Snapshot
+from zzol_relay.hub import Rules, Snapshot
 
 SUBSCRIBE_AGAIN = 2500
 
@@ -57,6 +57,7 @@ async def backend(sqlite_engine, make_relay, redis_client):
 @pytest.mark.parametrize("snapshot", [False, True], ids=["it loads the room itself", "snapshot of the tables"])
 async def test_a_client_that_has_loaded_its_room_again_gets_no_old_events(snapshot, backend, serve):
     options = {"snapshot": lambda member: backend.relay.snapshot(member.channel, lambda _: "state")} if snapshot else {}
+    options["rules"] = {"room": Rules(history=100)}
     server = await serve(**options)
     peer = await server.peer("A")
     await backend.record(1, 2)
@@ -80,7 +81,7 @@ async def test_the_history_has_repaired_events_on_every_page(backend, serve):
     await backend.record(1, 2, 3)
     await backend.lose_all()
     await backend.repair()
-    peer = await (await serve()).peer("A")
+    peer = await (await serve(rules={"room": Rules(history=100)})).peer("A")
     pages, request = [], {}
     for _ in range(4):
         page = await peer.ask("history", channel="room:A", limit=1, **request)

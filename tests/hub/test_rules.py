@@ -74,7 +74,7 @@ async def test_a_callback_needs_a_rule_and_cannot_be_bypassed(sqlite_engine, mak
 
 @pytest.mark.parametrize("who", ["anyone", "user"])
 async def test_names_that_centrifugo_restricts_need_a_token_that_allows_them(serve, who):
-    server = await serve(rules={"room": Rules(subscribe=who, without_subscription=["history"])})
+    server = await serve(rules={"room": Rules(subscribe=who, history=100, without_subscription=["history"])})
     eve, boss = await server.open(), await server.peer(user="boss")
     await eve.ask("connect", token=TOKENS.issue("eve"))
     for command in ("history", "subscribe"):
@@ -86,7 +86,7 @@ async def test_names_that_centrifugo_restricts_need_a_token_that_allows_them(ser
 
 @pytest.mark.parametrize("who", ["anyone", "user"])
 async def test_a_key_with_the_private_prefix_needs_a_token_that_allows_it(serve, who):
-    rules = {"room": Rules(subscribe=who, private_prefix="_", without_subscription=["history"])}
+    rules = {"room": Rules(subscribe=who, private_prefix="_", history=100, without_subscription=["history"])}
     server = await serve(rules=rules, default_stream="room")
     ann, bob = await server.open(), await server.open()
     await ann.ask("connect", token=TOKENS.issue("ann"))
@@ -132,6 +132,28 @@ def test_a_publish_handler_does_not_open_a_second_stream_by_default(sqlite_engin
     relay.hub("chat", tokens=TOKENS, publish=publish)
 
 
+async def test_a_client_reads_the_history_only_if_the_stream_has_the_rule(serve, redis_client, caplog):
+    server = await serve(rules={"chat": Rules(history=0)})
+    ann = await server.peer("A", "B")
+    start = ann.positions["room:A"]
+    add(redis_client, "A", "before Eve came")
+    await ann.has("before Eve came")
+    eve = await server.peer("A", user="eve")
+    await eve.ask("subscribe", channel="chat:A")
+
+    assert [await history(eve), await history(eve, limit=0), await history(ann, channel="room:B")] == [108] * 3
+    assert await history(eve, channel="chat:A") == 108
+    (warning,) = (record for record in caplog.records if "history" in record.getMessage())
+    assert warning.stream == "room"
+    assert "Rules(history=" in warning.getMessage()
+
+    # Neither the backend nor recovery needs the rule.
+    assert len((await server.hub.history("room:A", -1))["publications"]) == 1
+    returning = await server.peer()
+    assert (await returning.subscribe(**start))["recovered"]
+    assert returning.data == ["before Eve came"]
+
+
 async def test_beyond_the_history_size_a_client_does_not_recover(serve, redis_client):
     rules = {"room": Rules(history=2), "chat": Rules(history=0)}
     server = await serve(rules=rules)
@@ -162,7 +184,7 @@ async def test_a_history_may_be_longer_than_those_of_other_streams(serve, redis_
 
 
 async def test_commands_without_a_subscription_need_the_right_to_subscribe(serve):
-    rules = {"room": Rules(without_subscription=["publish", "history", "presence"])}
+    rules = {"room": Rules(history=100, without_subscription=["publish", "history", "presence"])}
     left = []
     server = await serve(rules=rules, presence=True, publish=Forward(), unsubscribe=left.append)
     ann, bob = await server.peer("A"), await server.open()
@@ -180,7 +202,7 @@ async def test_commands_without_a_subscription_need_the_right_to_subscribe(serve
 
 @pytest.mark.extended
 async def test_clients_of_the_default_stream_see_the_name_that_they_used(serve, redis_client):
-    server = await serve(default_stream="room", presence=True, publish=Forward())
+    server = await serve(default_stream="room", presence=True, publish=Forward(), rules={"room": Rules(history=100)})
     ann, bob = await server.peer(), await server.peer("A", user="bob")
     start = await ann.ask("subscribe", channel="A", join_leave=True, token=TOKENS.issue("ann", channel="A"))
     async with Wire.open(server.url, TOKENS.issue("cy", allow=["room:A"]), True) as wire:

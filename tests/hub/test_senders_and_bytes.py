@@ -43,7 +43,7 @@ async def seen_in_three_ways(server, wire, start, count):
 
 
 async def test_the_sender_is_noted_always_and_shown_where_the_stream_says_so(publishing):
-    rules = {"room": Rules(show_sender=True)}
+    rules = {"room": Rules(show_sender=True, history=100)}
     server, forged = await publishing(rules=rules), {"senderuser": "boss", "info": {"user": "boss"}}
     async with protobuf_client(server, info={"seat": 1}) as wire:
         token = TOKENS.issue("ann", channel="room:A", info=2)
@@ -72,7 +72,7 @@ async def test_the_sender_is_noted_always_and_shown_where_the_stream_says_so(pub
 
 @pytest.mark.extended
 async def test_what_a_client_publishes_arrives_byte_for_byte(publishing):
-    server = await publishing(rules={"room": Rules(binary=True)})
+    server = await publishing(rules={"room": Rules(binary=True, history=100)})
     bob = await server.peer("A", user="bob")
     async with protobuf_client(server) as wire:
         start = (await wire.ask("subscribe", channel="room:A")).subscribe
@@ -81,8 +81,9 @@ async def test_what_a_client_publishes_arrives_byte_for_byte(publishing):
         assert (await wire.ask("publish", b"\xff" * 20_000, channel="room:A")).error.code == 106
         for data in BYTES:
             assert not (await wire.ask("publish", data, channel="room:A")).error.code
-        # Also a server without the rule delivers them.
-        for found in await seen_in_three_ways(await publishing(), wire, start, len(BYTES)):
+        # Also a server without the binary rule delivers them.
+        other = await publishing(rules={"room": Rules(history=100)})
+        for found in await seen_in_three_ways(other, wire, start, len(BYTES)):
             assert [each.data for each in found] == BYTES
     await bob.has(*AS_JSON)
     assert [each["data"] for each in (await bob.ask("history", channel="room:A", limit=-1))["publications"]] == AS_JSON
@@ -129,5 +130,5 @@ async def test_clients_get_a_schema_version_above_1(serve, binary):
         start = (await wire.ask("subscribe", channel="room:A")).subscribe
         for version in (1, 2):
             await server.relay.publish(Event("room:A", "joined", schema_version=version))
-        for found in await seen_in_three_ways(await serve(), wire, start, 2):
+        for found in await seen_in_three_ways(await serve(rules={"room": Rules(history=100)}), wire, start, 2):
             assert [each.tags.get("schema_version") for each in found] == [None, "2"]

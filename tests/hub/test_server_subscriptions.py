@@ -82,7 +82,7 @@ async def test_a_slow_room_holds_back_the_events_of_the_others_and_the_commands(
             await slow.wait()
         return Snapshot(member.by_server)
 
-    served = await backend.serve(snapshot=snapshot)
+    served = await backend.serve(snapshot=snapshot, rules={"room": Rules(history=100)})
     peer = await served.open()
     peer._reader.cancel()
     connect = {"id": 1, "connect": {"token": TOKENS.issue("ann", channels=["room:A", "room:slow"])}}

@@ -205,3 +205,22 @@ def test_the_docs_name_every_code():
 def test_a_primary_key_stands_for_its_text(key):
     tokens = Tokens({"k": b"k" * 32})
     assert Grant(key).user == tokens.check(tokens.issue(key)).user == str(key)
+
+
+@pytest.mark.parametrize("user", [None, ""])
+@pytest.mark.parametrize("access", [{"allow": ["room:A"]}, {"channel": "room:A"}], ids=["connection", "subscription"])
+def test_a_token_without_a_user_is_issued_only_on_request(user, access):
+    tokens = Tokens({"a": OLD})
+    with pytest.raises(ConfigurationError, match="anonymous=True"):
+        tokens.issue(user, **access)
+    assert tokens.check(tokens.issue(user, anonymous=True, **access)).user == ""
+    assert tokens.check(tokens.issue("ann", anonymous=True, **access)).user == "ann"
+
+
+@pytest.mark.parametrize("name", ["room:*", "room:A:*", "*"])
+def test_a_wildcard_is_refused_because_it_would_open_nothing(name):
+    tokens = Tokens({"a": OLD})
+    for access in ({"allow": ["chat", name]}, {"channels": [name]}, {"channel": name}):
+        with pytest.raises(ConfigurationError, match=r'no wildcards.*allow=\["room"\]'):
+            tokens.issue("ann", **access)
+    assert tokens.check(tokens.issue("ann", allow=["room:5*", "room:*A"])).allow == ("room:5*", "room:*A")

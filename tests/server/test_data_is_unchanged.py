@@ -43,7 +43,7 @@ dashboard_password = "{PASSWORD}"
 redis_timeout = 30
 limits = {{messages_per_second = 10000, command_timeout = 60}}
 [streams]
-room = {{shards = 2, groups = true, publish = "user"}}
+room = {{shards = 2, groups = true, publish = "user", history = 10000}}
 """
 STREAMS = [Stream(name="room", shards=2, groups=True)]
 CHANNELS = [f"room:{key}" for key in KEYS]

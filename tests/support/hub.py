@@ -153,7 +153,8 @@ class Served:
         """A client that may enter all rooms, and is in these. ``like`` gives it the positions of another."""
         peer = await self.open(**options)
         peer.positions = dict(like.positions) if like else {}
-        peer.id = (await peer.ask("connect", token=TOKENS.issue(user, allow=self.hub.streams)))["client"]
+        token = TOKENS.issue(user, allow=self.hub.streams, anonymous=True)
+        peer.id = (await peer.ask("connect", token=token))["client"]
         for room in rooms:
             assert "epoch" in (result := await peer.subscribe_retrying(room)), result
         return peer

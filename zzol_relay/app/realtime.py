@@ -221,7 +221,7 @@ class RealTime(Part):
         return await self.direct.publish(event, **options)
 
     def report(self, heartbeat: Heartbeat) -> Heartbeat:
-        suspicions = [each for hub in tuple(self._hubs) for each in hubs.per_user_validator_of(hub).suspicions()]
+        suspicions = [each for hub in tuple(self._hubs) for each in hubs.suspicions_of(hub)]
         return replace(
             heartbeat,
             suspicions=(*heartbeat.suspicions, *suspicions),

@@ -9,7 +9,7 @@ effects: ``publish``, ``rpc`` or ``send``.
 How a client's command is processed:
 
 1. ``wire/`` checks the handshake, adapts the web server's socket and decodes the message. ``http/`` does the same for
-   clients without a WebSocket. ``refusal_warnings`` logs why the hub refused a connection.
+   clients without a WebSocket. ``refusal_warnings`` tells operators why the hub refused a client.
 2. ``session`` applies the ``limits``, sheds load as ``overload/`` directs, and uses ``refusals`` to turn exceptions
    into error replies.
 3. ``commands`` checks the token (``auth/``), the payload (``client_data``) and the stream's ``rules``. It then calls

@@ -30,6 +30,7 @@ from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.membership import Membership
 from zzol_relay.hub.presence.presence import Presence
 from zzol_relay.hub.presence.roster import Roster
+from zzol_relay.hub.refusal_warnings import RefusalWarnings
 from zzol_relay.hub.refusals import check_not_expired
 from zzol_relay.hub.rooms.publication import publication_of
 from zzol_relay.hub.rooms.rooms import Rooms
@@ -61,6 +62,7 @@ class Commands:
         forwarder: Forwarder | None,
         server_subscriptions: ServerSubscriptions,
         backend: BackendCalls,
+        warnings: RefusalWarnings,
     ) -> None:
         self.forwards: Callable[[str], bool] = self._forwards
         """Returns whether a channel's publications are handled by ``forward`` instead of ``publish``."""
@@ -68,6 +70,7 @@ class Commands:
             # Fast path for every publication: without a backend, the answer is the same for all channels.
             self.forwards = lambda name: forwarder is not None
         self.dropped_sends = DroppedSends()
+        self.warnings = warnings
         self.asking_commands = membership.asking_commands
         self._backend = backend
         self._forwarder = forwarder
@@ -247,6 +250,9 @@ class Commands:
     async def history(self, client: Client, request: Request, send_reply: SendReply) -> None:
         since = None if request.since is None else (request.since.offset, request.since.epoch)
         member = self._member(client, request, "history")
+        if member.rules.history is None:
+            self.warnings.history(member.channel.partition(":")[0])
+            raise RefusedError("history is not turned on: the stream needs the history rule", ErrorCode.NOT_AVAILABLE)
         if member.rules.history == 0:
             raise RefusedError("this stream has no history", ErrorCode.NOT_AVAILABLE)
         async with self._rooms.visit(member.channel) as room:

@@ -26,6 +26,7 @@ from zzol_relay.base.background.stopping import shield_from_cancel_scopes
 from zzol_relay.base.background.tasks import end_tasks
 from zzol_relay.base.config.parsing.times import Duration, Moment, to_seconds, to_timeout, to_timestamp
 from zzol_relay.base.database.connections.errors import outage_text
+from zzol_relay.base.deployment.sql.heartbeat import Suspicion
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError, ConfigurationError
 from zzol_relay.base.events.client_info import ClientInfo
 from zzol_relay.base.log import get_logger
@@ -206,6 +207,7 @@ class Hub:
             forwarder=forwarder,
             server_subscriptions=self._server_subscriptions,
             backend=self._calls,
+            warnings=self._warnings,
         )
         self._forwarder = forwarder
         self._http_sessions = Sessions(feeds[0].settings)
@@ -913,6 +915,11 @@ def is_overloaded(hub: Hub) -> bool:
 def per_user_validator_of(hub: Hub) -> PerUserValidator:
     """Return the validator for the hub's ``per_user`` rules."""
     return hub._per_user_validator
+
+
+def suspicions_of(hub: Hub) -> list[Suspicion]:
+    """Return the likely mistakes that the hub has noticed, for ``status``. This function is thread-safe."""
+    return [*hub._per_user_validator.suspicions(), *hub._warnings.suspicions()]
 
 
 def record_overload(hub: Hub) -> None:

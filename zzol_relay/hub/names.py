@@ -8,7 +8,7 @@ from zzol_relay.hub.client import Client, Member
 from zzol_relay.hub.context import HubContext
 from zzol_relay.hub.drain import DrainSignal
 from zzol_relay.hub.forwarding import Forward
-from zzol_relay.hub.hub import Hub, is_overloaded, per_user_validator_of
+from zzol_relay.hub.hub import Hub, is_overloaded, per_user_validator_of, suspicions_of
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.per_user_validation import field_name_warning
 from zzol_relay.hub.presence.visits import Visits
@@ -53,4 +53,5 @@ __all__ = [
     "field_name_warning",
     "is_overloaded",
     "per_user_validator_of",
+    "suspicions_of",
 ]

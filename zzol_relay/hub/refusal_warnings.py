@@ -1,4 +1,4 @@
-"""Log refused connections, because pages can't see the reason."""
+"""Tell operators about refusals that point to a mistake in the configuration, which only clients would notice."""
 
 from __future__ import annotations
 
@@ -6,12 +6,20 @@ import logging
 import math
 import time
 
-from zzol_relay.base.log import get_logger
+from zzol_relay.base.deployment.sql.heartbeat import Suspicion
+from zzol_relay.base.log import Once, get_logger
+from zzol_relay.hub.auth.tokens import ClaimError
 from zzol_relay.hub.wire.origins import origin_for_log
 
 _log = get_logger("zzol_relay.hub")
 
 _LOG_INTERVAL_SECONDS = 10.0
+_FINDING_MINUTES = 10
+"""How long ``status`` reports a refused token. Refused clients don't reconnect, so the refusals may soon stop."""
+_CLAIM_ADVICE = (
+    "If your backend signed these tokens, correct their claims or the server's token settings. Refused clients don't"
+    " reconnect by themselves. If the tokens are meant for another service, no action is needed."
+)
 
 
 class RefusalWarnings:
@@ -20,6 +28,9 @@ class RefusalWarnings:
     def __init__(self) -> None:
         self.origin_log: logging.LoggerAdapter[logging.Logger] = _log
         self._logged_at: dict[str, float] = {}
+        self._refused_tokens: dict[str, tuple[float, str]] = {}
+        """The time and reason of the latest refusal, by claim."""
+        self._streams_without_history = Once()
 
     def not_started(self) -> None:
         if self._is_due("not started"):
@@ -38,6 +49,29 @@ class RefusalWarnings:
             self.origin_log.warning(
                 f"refused a web page; if it is yours, {advice}", extra={"origin": origin_for_log(origin)}
             )
+
+    def token(self, error: ClaimError) -> None:
+        self._refused_tokens[error.claim] = (time.monotonic(), str(error))
+        if self._is_due(f"claim {error.claim}"):
+            _log.warning("refused a correctly signed token", extra={"reason": str(error)})
+
+    def history(self, stream: str) -> None:
+        if self._streams_without_history.is_first(stream):
+            _log.warning(
+                "refused a client's history command because the stream has no history rule; to let clients read past"
+                " events, add Rules(history=100), or history = 100 in the configuration of serve",
+                extra={"stream": stream},
+            )
+
+    def suspicions(self) -> list[Suspicion]:
+        """Return the findings about recently refused tokens. This method is thread-safe."""
+        oldest = time.monotonic() - _FINDING_MINUTES * 60
+        problem = f"A hub refused a correctly signed token in the last {_FINDING_MINUTES} minutes"
+        return [
+            Suspicion(f"refused-tokens:{claim}", f"{problem}: {reason}.", _CLAIM_ADVICE)
+            for claim, (refused_at, reason) in self._refused_tokens.copy().items()
+            if refused_at > oldest
+        ]
 
     def _is_due(self, cause: str) -> bool:
         now = time.monotonic()

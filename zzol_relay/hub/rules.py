@@ -62,7 +62,9 @@ class Rules:
     clients' leaves.
     """
     history: HistorySize | None = None
-    """The maximum number of publications that a client can recover, or find in the history. At most 1,000,000."""
+    """The maximum number of publications that a client can recover, or find in the history. At most 1,000,000.
+    Without this rule, clients can recover, but can't use the ``history`` command.
+    """
     without_subscription: Collection[str] = ()
     """The commands that a client may use without subscribing: any of ``publish``, ``presence`` and ``history``. The
     client must still satisfy the ``subscribe`` rule, which by default requires a token for the channel. A hub

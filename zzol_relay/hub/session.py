@@ -20,6 +20,7 @@ from zzol_relay.base.background.user_code import CALLBACK_ERRORS, owned
 from zzol_relay.base.errors import BrokerError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.telemetry import HubRefused, Observer
+from zzol_relay.hub.auth.tokens import ClaimError
 from zzol_relay.hub.client import Client, current_command, wait_to_leave
 from zzol_relay.hub.commands import Commands
 from zzol_relay.hub.control.server_subscriptions import ConnectContinuation
@@ -364,6 +365,8 @@ class Session:
             self._log_once(name, error, timed_out)
         elif isinstance(error, BrokerError):
             _log.debug("a command needs Redis, which is unavailable", extra={"command": name, "error": str(error)})
+        elif isinstance(error, ClaimError):
+            self._commands.warnings.token(error)
         answer = answer_to(name, error, may_have_acted=may_have_acted)
         if name == "connect":
             self._client.handshake_timeout_closing = closing_after(answer)

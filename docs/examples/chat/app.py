@@ -6,7 +6,7 @@ import signal
 from contextlib import asynccontextmanager
 
 import sqlalchemy as sa
-from fastapi import FastAPI
+from fastapi import FastAPI, Query
 from fastapi.staticfiles import StaticFiles
 from sqlalchemy.orm import Session
 
@@ -60,7 +60,7 @@ app = FastAPI(lifespan=lifespan)
 
 
 @app.post("/token")
-def token(name: str):
+def token(name: str = Query(min_length=1)):
     # This trusts any name. In production, use the logged-in user.
     return tokens.issue(name[:30], allow=["chat:lobby"])
 

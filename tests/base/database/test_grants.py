@@ -33,6 +33,7 @@ from zzol_relay.base.database.connections.one_trip import in_one_trip
 from zzol_relay.base.database.migrate import head_revision
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.requirements.privileges import NEEDS, Role
+from zzol_relay.hub import Rules
 from zzol_relay.telemetry import ConsumerDeadLettered, DataLossDetected, DeadLettered, Restored
 
 SERVERS = pytest.mark.parametrize(
@@ -278,7 +279,7 @@ async def test_the_documented_privileges_fit_an_application(
         await relay.publish("room:A", "tap", 1)
         async with count:
             await count.publish("room:A", "tap", 2)
-        async with serving(relay, presence=True) as server:
+        async with serving(relay, presence=True, rules={"room": Rules(history=100)}) as server:
             peer = await server.peer("A")
             assert (await peer.ask("history", channel="room:A", limit=1))["publications"]
             await until(lambda: relay.clients.members("room:A"))

@@ -12,6 +12,7 @@ from tests.support.losses import wait_until_seen
 from tests.support.streams import statuses
 from tests.support.waiting import until, wait_until
 from zzol_relay import BrokerError, Event, Stream, migrate
+from zzol_relay.hub import Rules
 from zzol_relay.telemetry import LoopFailed, ShardUnusable
 
 ROOMS = [Stream(name="room", shards=2)]
@@ -57,7 +58,7 @@ async def test_live_readers_stop_and_go_on_when_it_is_gone(what, engine, make_re
         make_relay(engine, ROOMS, start=False, worker=False) as relay,
         relay.subscribe("room", lambda stream, entries: got.extend(each.json() for each in entries)),
         sums(relay) as total,
-        relay.hub("room", tokens=None, anonymous=True) as hub,
+        relay.hub("room", tokens=None, anonymous=True, rules={"room": Rules(history=100)}) as hub,
         serve(hub.websocket_handler, "127.0.0.1", 0, **hub.websocket_options) as server,
     ):
         peer = await Peer.open(f"ws://127.0.0.1:{server.sockets[0].getsockname()[1]}/")

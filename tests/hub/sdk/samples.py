@@ -21,6 +21,7 @@ redis_timeout = 10
 subscribe = "user"
 publish = "user"
 without_subscription = ["publish", "presence", "history"]
+history = 100
 presence = true
 joins = "always"
 show_sender = true

@@ -44,8 +44,9 @@ def rpc(client, method, data):
 
 
 async def main(
-    port, database_url, redis_url, origin, asgi=False, presence=True, redis_timeout=10, durable=None, **limits
-):
+    port, database_url, redis_url, origin, asgi=False, presence=True, redis_timeout=10, durable=None, history=None,
+    **limits,
+):  # fmt: skip
     settings = Settings.load({}, redis_url=redis_url, redis_timeout=redis_timeout, reconnect_delay_max=0.2)
     streams = [Stream(name="room", shards=4, retention=0, durable=durable), *STREAMS[1:]]
     relay = Relay(database_url, streams, settings=settings, worker=False, observers=[observe])
@@ -66,7 +67,7 @@ async def main(
 
     hub = relay.hub(
         "room", "chat", tokens=TOKENS, origins=[origin], presence=presence, limits=Limits(**limits),
-        rules=dict.fromkeys(("room", "chat"), Rules(subscribe="token", publish="anyone")),
+        rules=dict.fromkeys(("room", "chat"), Rules(subscribe="token", publish="anyone", history=history)),
         subscribe=lambda member: member.key != "closed",
         snapshot=snapshot, publish=publish, rpc=rpc,
     )  # fmt: skip

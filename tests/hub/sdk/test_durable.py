@@ -10,7 +10,7 @@ pytestmark = pytest.mark.browsers
 def test_cuts_an_emptied_redis_and_direct_events_do_not_disturb_the_position(
     clients, start, proxy, record, redis_client
 ):
-    start(durable=True, max_buffered=20_000)
+    start(durable=True, max_buffered=20_000, history=1000)
     clients.connect(proxy.port, "room:A")
     record("room:A", 1, 2)
     clients.wait(lambda client: client.data("room:A"), [1, 2])

@@ -26,7 +26,7 @@ def able_to_connect(clients, asgi):
 
 @ON_BOTH_ADAPTERS
 def test_snapshot_publications_history_and_rpc(asgi, clients, start, port, record, redis_client):
-    start(asgi=asgi)
+    start(asgi=asgi, history=100)
     clients = able_to_connect(clients, asgi)
     clients.connect(port, "room:커피")
     clients.check("subscribe", "chat:A", "", "", {"page": 2})

@@ -59,6 +59,17 @@ class TokenExpiredError(TokenError):
     """The token was valid, but has expired."""
 
 
+class ClaimError(TokenError):
+    """A correctly signed, unexpired token has an unacceptable claim, so its issuer or this server is misconfigured.
+
+    The message is shown to operators, and must contain nothing from the token.
+    """
+
+    def __init__(self, claim: str, message: str) -> None:
+        super().__init__(message)
+        self.claim = claim
+
+
 class _UnknownKeyError(TokenError):
     """The token wasn't signed with any known key."""
 
@@ -129,6 +140,12 @@ class _Key(NamedTuple):
     algorithms: list[str]
 
 
+class _Expiry(msgspec.Struct):
+    """Reads ``exp`` even if the token's other claims are invalid."""
+
+    exp: float | None = None
+
+
 class _Claims(msgspec.Struct):
     """The decoded claims of a token. A null claim is treated as missing."""
 
@@ -152,14 +169,6 @@ class _Claims(msgspec.Struct):
         if self.expire_at is not None:
             return self.expire_at if self.expire_at > 0 else math.inf
         return math.inf if self.exp is None else self.exp
-
-    def check_has_expiry(self) -> None:
-        """Raise ``TokenError`` if the token would be valid forever by mistake."""
-        times = [each for each in (self.exp, self.expire_at) if each is not None]
-        if not times:
-            raise TokenError('the token has no expiry: add exp, or "expire_at": 0 if it must be valid forever')
-        if max(times) > _MAX_EXPIRY:
-            raise TokenError("the token's expiry must be in seconds since 1970, not milliseconds")
 
     def grant(self, subscriptions: bool) -> Grant:
         info = _decode_claim(self.info, self.b64info)
@@ -272,13 +281,14 @@ class Tokens:
 
     def issue(
         self,
-        user: str,
+        user: str | None,
         *,
         allow: Collection[str] = (),
         channel: str | None = None,
         lifetime: Duration = 3600.0,
         info: Any = None,
         channels: Collection[str] = (),
+        anonymous: bool = False,
     ) -> str:
         """Issue a token that lets a user connect.
 
@@ -290,12 +300,14 @@ class Tokens:
             info: Information about the user that other clients can see through presence.
             channels: The channels to which the server subscribes the connection. This requires ``subscriptions=True``
                 on the server's ``Tokens``.
+            anonymous: Whether ``user`` may be None or empty. The hub admits such a guest, and can't block them.
 
         Returns:
             The signed JWT.
 
         Raises:
-            ConfigurationError: There is no secret to sign with, or ``allow`` or ``channels`` is a single string.
+            ConfigurationError: The user is missing, a channel is a wildcard such as ``room:*``, ``allow`` or
+                ``channels`` is a single string, or there is no secret to sign with.
         """
         name = next((name for name, loaded in self._keys.items() if isinstance(loaded.key, bytes)), None)
         if name is None:
@@ -303,15 +315,28 @@ class Tokens:
         for what, value in (("allow", allow), ("channels", channels)):
             if isinstance(value, str):
                 raise ConfigurationError(f"{what} must be a list: {what}=[{value!r}]")
+        if user in (None, "") and not anonymous:
+            raise ConfigurationError(
+                f"a token needs a user, not {user!r}: check that the visitor is logged in, or pass anonymous=True to"
+                " admit a guest"
+            )
+        allow = list(allow)
+        channels = list(channels)
+        for each in (*allow, *channels, channel):
+            if str(each).rpartition(":")[2] == "*":
+                raise ConfigurationError(
+                    f"a token has no wildcards, so {each!r} would match no other channel: name each channel, or allow a"
+                    ' whole stream by its name, as in allow=["room"]'
+                )
         claims = {
             "sub": _as_text(user),
             "exp": math.ceil(self._now() + to_seconds("lifetime", lifetime, negative=True)),
-            "allow": list(allow) or None,
+            "allow": allow or None,
             "channel": channel,
             "info": info,
             "aud": self._audience,
             "iss": self._issuer,
-            "channels": list(channels) or None,
+            "channels": channels or None,
         }
         given = {claim: value for claim, value in claims.items() if value is not None}
         key = signing_key(self._keys[name].key)
@@ -335,21 +360,32 @@ class Tokens:
         if len(token) > _MAX_LENGTH:
             raise TokenError("the token is too long")
         claims = self._read(token)
-        if self._audience and not _matches(claims.aud, self._audience):
-            raise TokenError("the token is not for this audience (aud)")
-        if claims.aud and not self._audience:
-            # RFC 7519, section 4.1.3.
-            raise TokenError(f"the token has an audience (aud), but the server has none; {_SET_THE_AUDIENCE}")
-        if self._issuer and not _matches(claims.iss, self._issuer):
-            raise TokenError("the token is not from the expected issuer (iss)")
-        claims.check_has_expiry()
         now = self._now()
         token_ends = math.inf if claims.exp is None else claims.exp
-        if min(claims.expires, token_ends) <= now - self._leeway:
+        has_expired = min(claims.expires, token_ends) <= now - self._leeway
+        if error := self._claim_error(claims):
+            # An expired token says nothing about how tokens are issued today, so operators aren't told of it.
+            raise TokenError(str(error)) if has_expired else error
+        if has_expired:
             raise TokenExpiredError("the token has expired")
         if claims.nbf is not None and claims.nbf > now + self._leeway:
             raise _NotValidYetError("the token is not valid yet (nbf)")
         return claims.grant(self._subscriptions)
+
+    def _claim_error(self, claims: _Claims) -> ClaimError | None:
+        if self._audience and not _matches(claims.aud, self._audience):
+            return ClaimError("aud", "the token is not for this audience (aud)")
+        if claims.aud and not self._audience:
+            # RFC 7519, section 4.1.3.
+            return ClaimError("aud", f"the token has an audience (aud), but the server has none; {_SET_THE_AUDIENCE}")
+        if self._issuer and not _matches(claims.iss, self._issuer):
+            return ClaimError("iss", "the token is not from the expected issuer (iss)")
+        times = [each for each in (claims.exp, claims.expire_at) if each is not None]
+        if not times:
+            return ClaimError("exp", 'the token has no expiry: add exp, or "expire_at": 0 if it must be valid forever')
+        if max(times) > _MAX_EXPIRY:
+            return ClaimError("exp", "the token's expiry must be in seconds since 1970, not milliseconds")
+        return None
 
     def _now(self) -> float:
         return time.time()
@@ -360,8 +396,13 @@ class Tokens:
             return msgspec.json.decode(self._verify(token), type=_Claims)
         except _UNREADABLE as error:
             at = re.search(r" - at `\$\.(\w+)", str(error)) if isinstance(error, msgspec.ValidationError) else None
-            cause = f": {at[1]} must be {_CLAIM_TYPES[at[1]]}" if at and at[1] in _CLAIM_TYPES else ""
-            raise TokenError(f"the token is invalid{cause}") from None
+            if at is None or at[1] not in _CLAIM_TYPES:
+                raise TokenError("the token is invalid") from None
+            # The claims are decoded only after the signature has been verified.
+            message = f"the token is invalid: {at[1]} must be {_CLAIM_TYPES[at[1]]}"
+            if self._is_expired_unverified(token):
+                raise TokenError(message) from None
+            raise ClaimError(at[1], message) from None
 
     def _verify(self, token: str) -> bytes:
         """Verify the token's signature and return its raw claims."""
@@ -392,7 +433,7 @@ class Tokens:
         """Return whether the unverified ``exp`` has passed. Only use this to choose the error for a rejected token."""
         try:
             claims = jwt.api_jws.decode(token, options={"verify_signature": False})
-            expiry = msgspec.json.decode(claims, type=_Claims).exp
+            expiry = msgspec.json.decode(claims, type=_Expiry).exp
         except _UNREADABLE:
             return False
         return expiry is not None and expiry <= self._now() - self._leeway
