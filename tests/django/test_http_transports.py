@@ -99,6 +99,22 @@ async def test_the_paths_are_below_that_of_the_websocket(turned_on, serve, http)
 
 
 @pytest.mark.release
+async def test_the_access_log_of_daphne_has_no_token(run_child, sqlite_url, redis_server, http):
+    port = free_port()
+    env = {"DATABASE_URL": sqlite_url, "REDIS_URL": redis_server.url, "ZZOL_HTTP_TRANSPORTS": "true"}
+    child = run_child(SERVER, "daphne", str(port), DJANGO_SETTINGS_MODULE=project_settings.__name__, **env)
+    answers(child, port, 60)
+    for path in ("/connection/events?token=secret", "/connection/sse?cf_connect=secret", "/orders?page=2"):
+        async with http.get(f"http://127.0.0.1:{port}{path}") as response:
+            await response.read()
+    child.kill(signal.SIGTERM)
+    log = "\n".join(child.output())
+    assert "secret" not in log + child.errors
+    assert '"GET /connection/events?***"' in log
+    assert '"GET /orders?page=2"' in log
+
+
+@pytest.mark.release
 @pytest.mark.parametrize(("name", "stop"), [("uvicorn", signal.SIGINT), ("daphne", signal.SIGTERM)])
 async def test_a_real_server_drops_a_deaf_client_and_stops(run_child, sqlite_url, redis_server, http, name, stop):
     port = free_port()

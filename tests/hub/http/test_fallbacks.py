@@ -2,11 +2,13 @@
 
 import asyncio
 import gc
+import io
 import json
 import logging
 import socket
 
 import pytest
+from daphne.access import AccessLogGenerator
 from starlette.middleware.base import BaseHTTPMiddleware
 from starlette.middleware.gzip import GZipMiddleware
 
@@ -15,6 +17,7 @@ from tests.support.hub import TOKENS, add
 from tests.support.timeouts import SHORT
 from tests.support.waiting import until
 from zzol_relay.hub import CloseCode, Forward
+from zzol_relay.hub.http.access_log import mask_access_logs
 from zzol_relay.hub.http.response import AsgiResponse
 from zzol_relay.hub.wire.asgi_server import ConnectionHandle
 
@@ -223,6 +226,18 @@ async def test_the_access_log_has_no_token(serve_http, http, caplog):
     assert "eyJ" not in caplog.text
     assert "/connection/sse?*** " in caplog.text
     assert "/orders?page=2 " in caplog.text
+
+
+def test_the_access_log_of_the_daphne_command_has_no_token():
+    output = io.StringIO()
+    log = AccessLogGenerator(output)
+    mask_access_logs()
+    for path in ("/connection/events?token=secret", "/orders?page=2"):
+        log("http", "complete", {"client": "127.0.0.1:1", "method": "GET", "path": path, "status": 200, "size": 0})
+    assert [line.split('"')[1] for line in output.getvalue().splitlines()] == [
+        "GET /connection/events?***",
+        "GET /orders?page=2",
+    ]
 
 
 @pytest.mark.extended

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import re
+import sys
+from typing import Any
 
+from zzol_relay.base.private_access import require
 from zzol_relay.hub.http.paths import PATHS
 
 _LOGGERS = ("uvicorn.access", "django.channels.server")
@@ -14,9 +18,24 @@ _QUERY = re.compile(rf"((?:{'|'.join(PATHS)})/?\?)\S+")
 
 
 def mask_access_logs() -> None:
-    """Install log filters that mask the hub's query strings, as in ``/connection/sse?***``. Other URLs are kept."""
+    """Make the web server's log mask the hub's query strings, as in ``/connection/sse?***``. Other URLs are kept."""
     for name in _LOGGERS:
         logging.getLogger(name).addFilter(_mask)
+    if daphne := sys.modules.get("daphne.access"):
+        _mask_daphne_command(daphne)
+
+
+@functools.cache
+def _mask_daphne_command(module: Any) -> None:
+    """Wrap, once, the method that writes the ``daphne`` command's access log, because it bypasses ``logging``."""
+    require("daphne", module, "AccessLogGenerator")
+    require("daphne", module.AccessLogGenerator, "write_entry")
+    write_entry = module.AccessLogGenerator.write_entry
+
+    def write_masked(*arguments: object, **fields: object) -> None:
+        write_entry(*map(_masked, arguments), **{name: _masked(value) for name, value in fields.items()})
+
+    module.AccessLogGenerator.write_entry = write_masked
 
 
 def _mask(record: logging.LogRecord) -> bool:
