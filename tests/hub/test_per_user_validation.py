@@ -65,6 +65,8 @@ def test_an_ordinary_name(make_hub, caplog, name):
     [
         ({"Hands": HANDS}, "'Hands'"),
         ({"Hands": [HANDS]}, "'Hands'"),
+        ({"hand": HANDS}, "'hand'"),
+        ({"hand": {"ann": {"card": "ace"}, "bob": []}}, "'hand'"),
         ({"hnads": HANDS}, "similar name"),
         ({"hans": HANDS}, "similar name"),
         (b'{"a":1e999,"b":%b,"Hands":{"ann":"ace"}}' % (b"9" * 5000), "'Hands'"),
@@ -96,6 +98,11 @@ def test_the_singular_or_another_word_is_sent_with_a_warning(make_hub, caplog, k
     assert all(json.loads(pass_through(hub, {key: {"rank": 7}}).data) == {key: {"rank": 7}} for _ in range(3))
     (warning,) = warnings(caplog)
     assert "every client gets it" in warning
+
+
+@pytest.mark.parametrize("data", [{"card": {"rank": 7, "marks": [1]}}, {"card": {"marks": [1]}, "cards": {}}])
+def test_the_singular_is_sent_if_it_has_a_plain_value_or_the_field_is_there(data):
+    assert json.loads(per_user.view(json.dumps(data).encode(), "cards", "ann")) == data
 
 
 @pytest.mark.parametrize("data", [{"ann": {"hands": HANDS}}, [{"hands": HANDS}], {"hands": HANDS, "was": AS_TEXT}])

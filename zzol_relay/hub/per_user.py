@@ -163,11 +163,12 @@ def similar_keys(values: Mapping[str, Raw], field: str) -> dict[str, Likeness]:
     return found
 
 
-def is_misspelling(key: str, field: str, similarity: Likeness) -> bool:
-    """Return whether a similar key is so close to the field's name that clients must not receive it."""
-    # The singular is a natural name for public data, such as the played "card" beside the private "cards".
-    is_singular = similarity is Likeness.SINGULAR_OR_PLURAL and len(key) < len(field)
-    return similarity >= Likeness.TYPO and not is_singular
+def is_misspelling(key: str, value: Raw, field: str, similarity: Likeness) -> bool:
+    """Return whether a key from ``similar_keys`` is so likely to mean the field that clients must not receive it."""
+    if similarity is Likeness.SINGULAR_OR_PLURAL and len(key) < len(field):
+        # The singular is a natural name for public data, such as the played "card" beside the private "cards".
+        return _looks_like_shares(value)
+    return similarity >= Likeness.TYPO
 
 
 def is_double_encoded(data: bytes, field: str) -> bool:
@@ -235,7 +236,7 @@ def _without_unfiltered(public: bytes, field: str) -> bytes:
 def _without_misspelled(public: bytes, field: str) -> bytes:
     values = top_level(public)
     similar = similar_keys(values, field)
-    misspelled = {key for key, similarity in similar.items() if is_misspelling(key, field, similarity)}
+    misspelled = {key for key, similarity in similar.items() if is_misspelling(key, values[key], field, similarity)}
     if not misspelled:
         return public
     if _once.is_first(("misspelled", field)):
@@ -244,6 +245,15 @@ def _without_misspelled(public: bytes, field: str) -> bytes:
             extra={"field": field, "fix": NAME_ADVICE},
         )
     return _encode({key: value for key, value in values.items() if key not in misspelled})
+
+
+def _looks_like_shares(value: Raw) -> bool:
+    """Return whether all of an object's values are lists or objects, as in ``{"ann": [7, 9], "bob": [2]}``."""
+    try:
+        return all(memoryview(each)[0] in b"{[" for each in _decode_object(value).values())
+    except ValueError:
+        # A key isn't valid Unicode, so fail closed.
+        return True
 
 
 def _set_by_client(field: str) -> RefusedError:

@@ -14,6 +14,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec import Raw
+
 import zzol_relay.hub.per_user as per_user
 from zzol_relay.base.config.parsing.field_names import Likeness, name_problem
 from zzol_relay.base.deployment.sql.heartbeat import Suspicion
@@ -101,14 +103,17 @@ class PerUserValidator:
         if had_field or public is not json:
             if stream in self._unconfirmed_names:
                 self._suspicions.pop(f"per-user:{stream}", None)
-        elif similar := per_user.similar_keys(per_user.top_level(json), field):
+            return
+        values = per_user.top_level(json)
+        if similar := per_user.similar_keys(values, field):
             self._samples_left[stream][event_type] = 0
-            self._suspect_key(stream, where, *next(iter(similar.items())))
+            key, similarity = next(iter(similar.items()))
+            self._suspect_key(stream, where, key, values[key], similarity)
 
-    def _suspect_key(self, stream: str, where: str, key: str, similarity: Likeness) -> None:
+    def _suspect_key(self, stream: str, where: str, key: str, value: Raw, similarity: Likeness) -> None:
         field = self._fields[stream]
         found = f"the field {key!r}" if similarity >= Likeness.SINGULAR_OR_PLURAL else "a field with a similar name"
-        if per_user.is_misspelling(key, field, similarity):
+        if per_user.is_misspelling(key, value, field, similarity):
             problem = f"{where} has {found} instead of {field!r}, so clients do not get it"
         else:
             problem = f"{where} has {found}. per_user={field!r} does not hide that, so every client gets it"
