@@ -118,6 +118,22 @@ def test_a_redis_that_fails_leaves_no_line_out():
     assert bad(evaluate_redis(cluster)) == expected | {"redis clock": "warn"}
 
 
+@pytest.mark.parametrize(
+    ("error", "may_be_tls"),
+    [
+        ("Error while reading from redis:6380 : (104, 'Connection reset by peer')", True),
+        ("no node of the cluster answers: Connection closed by server.", True),
+        ("Timeout reading from redis:6380", True),
+        ("Timeout connecting to server", True),
+        ("Error 111 connecting to redis:6379. Connection refused.", False),
+        ("WRONGPASS invalid username-password pair", False),
+    ],
+)
+def test_the_advice_for_a_redis_that_does_not_reply_mentions_tls(error, may_be_tls):
+    failed = evaluate_redis({"": RedisFacts(error=error)})[0]
+    assert ("rediss://" in failed.fix) == may_be_tls
+
+
 def test_the_limits_grow_with_either_timeout_and_never_shrink():
     assert timeout_factor(Settings()) == timeout_factor(Settings(redis_timeout=0.1, database_timeout=1)) == 1
     assert timeout_factor(Settings(redis_timeout=5)) == timeout_factor(Settings(database_timeout=150)) == 5

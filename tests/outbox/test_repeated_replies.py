@@ -31,6 +31,7 @@ def test_the_error_names_the_cure(first, second, producer, session):
     with pytest.raises(InvalidEventError) as refused:
         WAYS[second](producer, session, CAUSE.reply("rewarded", "bob", channel="room:B"))
     assert CURE in str(refused.value)
+    assert "consumers" not in str(refused.value)
     cured = WAYS[second](producer, session, CAUSE.reply("rewarded", "bob", event_id=None))
     assert cured.causation_id == str(CAUSE.event_id)
     session.commit()

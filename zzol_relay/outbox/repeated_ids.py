@@ -42,7 +42,7 @@ def repeated_id(event_id: uuid.UUID, problem: str) -> InvalidEventError:
     reason = f"{event_id} {problem}"
     if event_id.version == _DERIVED_UUID_VERSION:
         reason += (
-            ". All replies of one type to one event have the same id, also in other channels and consumers. If this"
-            " is another reply, give it an id of its own: event.reply(type, data, event_id=None)"
+            ". A handler's replies of one type to one event have the same ID, even in different channels. If this"
+            " is another reply, give it an ID of its own: event.reply(type, data, event_id=None)"
         )
     return InvalidEventError("event_id", reason)

@@ -19,10 +19,12 @@ from tests.support.requirements import skip_or_fail
 from tests.support.streams import statuses, values
 from tests.support.tls import Authority
 from tests.support.waiting import MAX_WAIT, until
-from zzol_relay import BrokerUnavailableError, ConfigurationError, Event, Relay
+from zzol_relay import BrokerUnavailableError, ConfigurationError, Event, Relay, Settings
 from zzol_relay.base.errors import EmbeddedServiceError
 from zzol_relay.base.redis.connections.async_client import AsyncClient
+from zzol_relay.base.requirements.server_requirements import evaluate_redis
 from zzol_relay.embedded import RedisServer, free_port
+from zzol_relay.operations.redis.diagnostics import read_redis
 from zzol_relay.telemetry import CircuitChanged
 
 pytestmark = pytest.mark.main_path
@@ -128,6 +130,13 @@ def test_errors_say_what_to_do_and_hide_the_password(url, tmp_path, authority, s
     for text in said:
         assert PASSWORD not in text
         assert QUOTED not in text
+
+
+@pytest.mark.extended
+def test_the_check_suggests_tls_for_a_plain_connection_to_a_tls_port(url):
+    plain = url().replace("rediss://", "redis://").partition("?")[0]
+    failed = evaluate_redis(read_redis(Settings(redis_url=plain)))[0]
+    assert "if Redis requires TLS" in failed.fix
 
 
 @pytest.mark.parametrize("name", ["ssl_ca_certs", "ssl_certfile", "ssl_keyfile"])

@@ -180,8 +180,7 @@ def _severity(check: Check) -> tuple[int, bool]:
 
 def _evaluate_node(facts: RedisFacts) -> list[Check]:
     if facts.error:
-        fix = "raise maxclients" if is_client_limit(facts.error) else "start Redis, or correct redis_url"
-        failed = Check("redis", "fail", facts.error, fix)
+        failed = Check("redis", "fail", facts.error, _advice_for(facts.error))
         return [failed, *not_checked(_REDIS_CHECKS, "Redis is unavailable")]
     return [
         _version("redis version", "Valkey" if facts.valkey else "Redis", facts.version),
@@ -193,6 +192,17 @@ def _evaluate_node(facts: RedisFacts) -> list[Check]:
         _trimming(facts),
         _clock("redis clock", facts.clock_ahead),
     ]
+
+
+def _advice_for(redis_error: str) -> str:
+    if is_client_limit(redis_error):
+        return "raise maxclients"
+    # A TLS port drops or ignores a plain connection, and a plain port never finishes a TLS handshake.
+    if any(text in redis_error for text in ("reset by peer", "closed by server", "Timeout reading")):
+        return "if Redis requires TLS, write rediss:// in redis_url; otherwise, check the address and Redis's log"
+    if "Timeout connecting" in redis_error:
+        return "start Redis, or correct redis_url; rediss:// also times out on a port without TLS"
+    return "start Redis, or correct redis_url"
 
 
 def _version(name: str, product: str, version: str) -> Check:
