@@ -67,6 +67,13 @@ async def test_an_async_condition_of_a_projection_is_refused(relay):
         await projection(relay).load("A", until=async_function)
 
 
+@pytest.mark.parametrize("read", [async_function, lambda session: async_function(session)], ids=["def", "lambda"])
+async def test_a_snapshot_refuses_an_async_read(sqlite_engine, make_relay, read):
+    relay = make_relay(sqlite_engine, [Stream(name="room")], start=False)
+    with pytest.raises(ConfigurationError, match="read must be a plain def"):
+        await relay.snapshot("room:A", read)
+
+
 def test_a_plain_wrapper_around_an_async_function_is_accepted(relay):
     subscription = relay.subscribe("room", on_loss=functools.wraps(async_function)(lambda loss: None))
     assert subscription.stream == "room"

@@ -1,10 +1,11 @@
 """``arecord``, ``arecord_all`` and ``acancel`` work in the transaction of an ``AsyncSession``."""
 
 import asyncio
+import uuid
 from datetime import timedelta
 
 import pytest
-from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session
 
 from tests.support.databases import ON_ONE_DATABASE
@@ -43,3 +44,20 @@ async def test_a_plain_session_is_refused(sqlite_engine, make_relay):
     relay = make_relay(sqlite_engine, start=False)
     with Session(sqlite_engine) as session, pytest.raises(RecordingError, match="pass an AsyncSession, not Session"):
         await relay.arecord(session, "room:A", "created")
+
+
+@pytest.mark.parametrize(
+    ("method", "arguments"),
+    [
+        ("record", ("room:A", "created")),
+        ("record_all", ([Event("room:A", "created")],)),
+        ("record_now", ("room:A", "created")),
+        ("cancel", (uuid.UUID(int=1),)),
+        ("block", ("eve",)),
+        ("unblock", ("eve",)),
+    ],
+)
+def test_a_plain_call_with_an_async_session_names_its_awaitable_form(sqlite_engine, make_relay, method, arguments):
+    relay = make_relay(sqlite_engine, start=False)
+    with pytest.raises(RecordingError, match=rf"await relay\.a{method}\("):
+        getattr(relay, method)(AsyncSession(), *arguments)

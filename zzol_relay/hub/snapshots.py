@@ -11,6 +11,8 @@ from before it joined.
 
 from __future__ import annotations
 
+import functools
+import inspect
 from collections.abc import AsyncIterable, Callable, Sequence
 from contextlib import AsyncExitStack, aclosing, closing
 from typing import Any, TypeVar
@@ -27,6 +29,7 @@ from zzol_relay.base.database.connections.pool_share import PoolShare
 from zzol_relay.base.database.connections.pools import protect_pool
 from zzol_relay.base.database.connections.tcp_limits import checking_out, prepare_pool
 from zzol_relay.base.database.tables import Tables
+from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.connections.async_client import AsyncClient
 from zzol_relay.base.redis.entry import Entry
@@ -57,6 +60,7 @@ class Snapshots:
         self, keys: Sequence[str], channel: str, read: Callable[[Session], Any], consumer: str | None
     ) -> hubs.Snapshot:
         """Read a snapshot of the channel. ``keys`` are the Redis keys of its stream's shards."""
+        read = functools.partial(_read_state, read)
 
         def read_all(connection: Connection) -> Reading:
             return read_at_one_moment(connection, self._tables, channel, consumer, read)
@@ -125,6 +129,18 @@ class Snapshots:
 
         prepare_pool(engine)
         return await self._threads.run(call_contained, on_thread)
+
+
+def _read_state(read: Callable[[Session], Any], session: Session) -> Any:
+    state = read(session)
+    if not inspect.isawaitable(state):
+        return state
+    if inspect.iscoroutine(state):
+        state.close()
+    raise ConfigurationError(
+        "read must be a plain def that returns the state, not an async def or a function that calls one. It gets a"
+        " synchronous Session, even with an AsyncEngine, so write its queries without await"
+    )
 
 
 def _is_up_to_date(reading: Reading) -> bool:

@@ -30,6 +30,6 @@ def refuse_async(**callbacks: object) -> None:
     for argument, callback in callbacks.items():
         if callable(callback) and is_async_callable(callback):
             raise ConfigurationError(
-                f"{argument} must be a plain def, not async def: it is never awaited, so its code wouldn't run. For"
-                " async work, let it start a task or fill a queue"
+                f"{argument} must be a plain def, not async def: it is never awaited, so its code wouldn't run. If"
+                " its result doesn't depend on the async work, it can start a task for that work"
             )
