@@ -24,6 +24,8 @@ def test_django_can_use_a_connection_that_a_tracing_library_has_wrapped():
     sent = []
 
     class Driver(pymysql.Connection):
+        server_thread_id = (1,)
+
         def query(self, sql):
             sent.append(sql)
             description = [("value", pymysql.FIELD_TYPE.LONG, *5 * [None])]
