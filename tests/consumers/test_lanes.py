@@ -9,6 +9,7 @@ from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneResult
+from zzol_relay.consumers.scheduling.lane_state import Lane
 from zzol_relay.consumers.scheduling.lanes import Lanes
 
 pytestmark = pytest.mark.quick
@@ -211,3 +212,20 @@ def test_an_entry_whose_gap_wait_has_ended_does_not_overtake_one_that_still_wait
 
     lanes.expire_gap_waits()
     assert lanes.take().timed_out_ids == {"1-0"}
+
+
+def test_one_pass_finds_the_unplanned_age_of_every_shard(monkeypatch):
+    lanes = Lanes(capacity=100, depth=10, batch=1)
+    lanes.add("in backoff", Received("waiting", "1000-0", Entry("1000-0", ())), retry_in=3600)
+    for shard in range(8):
+        id_ = f"{1000 * shard}-0"
+        lanes.add(f"lane {shard}", Received(f"shard {shard}", id_, Entry(id_, ())))
+    visited = []
+    unplanned_ages = Lane.unplanned_ages
+    monkeypatch.setattr(Lane, "unplanned_ages", lambda lane, *now: visited.append(lane) or unplanned_ages(lane, *now))
+
+    ages = [lanes.unplanned_age(f"shard {shard}", 100.0, reuse_for=600) for shard in range(8)]
+    assert ages == [100.0 - shard for shard in range(8)]
+    assert lanes.unplanned_age("waiting", 100.0, reuse_for=600) == 0
+    assert len(visited) == 8
+    assert lanes.unplanned_age("shard 0", 200.0, reuse_for=0) == 200

@@ -21,6 +21,7 @@ from zzol_relay import RelayError, RetryLater
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.consumers.data_loss import fetcher
+from zzol_relay.consumers.execution import Execution
 from zzol_relay.consumers.redis.trimming import trim_command
 from zzol_relay.consumers.sql.bookmarks import read_bookmarks
 from zzol_relay.telemetry import ConsumerFailed, ConsumerHandled
@@ -100,6 +101,19 @@ def test_unread_events_are_handled_in_order_as_live_events(here, effects, keep):
     assert (effects.of("A"), effects.of("B"), effects.of(None)) == ([0, 1, 2, 3, 4, 5], [1], [1])
     assert flags == {(False, False)}
     assert not findings(relay)
+
+
+def test_fetched_events_that_the_consumer_ignores_share_their_transactions(here, monkeypatch):
+    for channel in range(20):
+        here.record(f"C{channel}", [1])
+    trim(here)
+    batches = []
+    run = Execution.run
+    monkeypatch.setattr(Execution, "run", lambda execution, taken: batches.append(taken) or run(execution, taken))
+    here.consume(declare={"types": ["rare"]})
+    checkpoints = "SELECT last_sequence FROM zzol_inbox_checkpoint WHERE channel LIKE 'orders:C%'"
+    wait_until(lambda: column(here.engine, checkpoints) == [1] * 20)
+    assert len(batches) <= 2
 
 
 def test_a_running_consumer_notices_a_trim(here, effects):

@@ -142,3 +142,27 @@ async def test_a_process_that_slept_takes_over_the_entries_of_others_before_it_r
         await asyncio.gather(*tasks, return_exceptions=True)
         await ours.close()
         await theirs.close()
+
+
+async def test_waiting_for_a_lease_walks_the_lanes_once(redis_client, settings):
+    add_numbers(redis_client, "A", [1])
+    ours, theirs = (Group(settings, KEY, "billing") for _ in range(2))
+    lanes = mock.Mock(wraps=RecordedLanes())
+    context = ConsumerContext(
+        Consumer(name="billing", stream=ORDERS, handler=write), settings, lambda fact: None, lanes
+    )
+    linger = Linger(0.0, BatchSize(1, shares=False))
+    shard = ShardReader(context, shard_without_database(ours), "us", linger, flow=mock.Mock(), backoffs=mock.Mock())
+    ours.take_lease = mock.AsyncMock(wraps=ours.take_lease)
+    await theirs.ensure()
+    theirs.member = "other"
+    assert (await theirs.take_lease("them", 1, 0)).ours
+    reading = asyncio.create_task(shard.read())
+    try:
+        await until(lambda: ours.take_lease.call_count > 3)
+        assert lanes.drop_shard.call_count == 1
+    finally:
+        reading.cancel()
+        await asyncio.gather(reading, return_exceptions=True)
+        await ours.close()
+        await theirs.close()

@@ -198,12 +198,11 @@ class ShardReader:
         self._has_lease = False
         self._is_handing_over = False
         self._lease_number += 1
-        while not await self._take_lease():
-            # Another process handles these entries now.
+        if not await self._take_lease():
+            # Another process handles these entries now. Drop them only once, because that walks all lanes.
             self._lanes.drop_shard(self.group.key)
             self._dropped_deliveries = {}
-            self._report_alive()
-            await asyncio.sleep(self._poll_seconds)
+            await self._wait_for_lease()
         # If the group disappears, the next call to read() recreates it.
         with contextlib.suppress(GroupGone):
             await self._creation.load_horizon()
@@ -214,6 +213,13 @@ class ShardReader:
                 await self._read_new_entries()
             await self._finish_entries()
         await self._release_lease()
+
+    async def _wait_for_lease(self) -> None:
+        while True:
+            self._report_alive()
+            await asyncio.sleep(self._poll_seconds)
+            if await self._take_lease():
+                return
 
     async def _finish_entries(self) -> None:
         """Prepare the shard's pending entries for the next lease holder."""
@@ -376,6 +382,11 @@ class ShardReader:
         completed = await self._fetcher.complete(received, self.acks.holds)
         if any(one.generation != self.group.generation for one in completed):
             raise GroupGone("Redis was emptied, restarted or replaced")
+        for index, one in enumerate(completed):
+            is_from_outbox = received[index].entry is None
+            if is_from_outbox and one.deliveries == 1 and self._consumer.ignores(one.entry):
+                # No handler can crash on it, so this delivery needs no count, and its lane can be deferred.
+                completed[index] = dataclasses.replace(one, is_counted=True)
         return completed
 
     async def maintain(self) -> None:
@@ -429,7 +440,7 @@ class ShardReader:
         if not self._consumer.has_own_delays or not oldest_age:
             return 0.0
         unread_since, redis_now = await self.group.unread_since()
-        read_age = self._lanes.unplanned_age(self.group.key, redis_now)
+        read_age = self._lanes.unplanned_age(self.group.key, redis_now, reuse_for=self._poll_seconds)
         if read_age is None:
             return 0.0
         unplanned = max(0.0, read_age, redis_now - unread_since)

@@ -3,6 +3,7 @@
 import dataclasses
 import enum
 import json
+import tracemalloc
 from decimal import Decimal
 
 import msgspec
@@ -140,3 +141,15 @@ def test_brackets_in_strings_are_no_levels(value):
     for data in (value, [[[[[value]]]]]):
         assert is_deeper_than(orjson.dumps(data), depth(data)) is False
         assert is_deeper_than(orjson.dumps([data]), depth(data)) is True
+
+
+@pytest.mark.parametrize("data", [{"gold": 1}, {1: 2}])
+def test_short_data_takes_little_memory(data):
+    tracemalloc.start()
+    try:
+        before, _ = tracemalloc.get_traced_memory()
+        held = [encode_data(data, 1000) for _ in range(1000)]
+        after, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert after - before < 500 * len(held)

@@ -176,6 +176,8 @@ def encode_data(data: object, limit: int) -> bytes:
             encoded = orjson.dumps(data, _encode_other, _OPTIONS)
         except orjson.JSONEncodeError as error:
             encoded = _encode_converted(data, error)
+        # Make a copy, because orjson's result keeps its whole buffer, which has at least 4 KiB.
+        encoded = bytes(memoryview(encoded))
         if type(data) is orjson.Fragment:
             _check_readable(encoded)
         # orjson encodes NaN and infinities as null, so the slow search is needed only if the output contains null.

@@ -7,6 +7,7 @@ import itertools
 import math
 import time
 from collections import deque
+from collections.abc import Iterator
 
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.consumers.redis.group import Received
@@ -96,20 +97,17 @@ class Lane:
         elif not result.handled:
             self.backoff_ends_at = None
 
-    def unplanned_age(self, stream_key: str, now: float, redis_now: float) -> float:
-        """Return how long the lane's oldest entry in a shard has waited, counting from the end of the last backoff.
+    def unplanned_ages(self, now: float, redis_now: float) -> Iterator[tuple[str, float]]:
+        """Yield each entry's shard key and how long it has waited, counting from the end of the last backoff.
 
         ``now`` is a ``time.monotonic()`` value, and ``redis_now`` is the same moment on Redis's clock.
         """
         overdue = math.inf if self.backoff_ends_at is None else now - self.backoff_ends_at
-        if overdue <= 0:
-            return 0.0
-        ids = [item.received.id for item in (*self.items, *self.waiting) if item.received.key == stream_key]
-        ids += self.spilled.get(stream_key, ())
-        if not ids:
-            return 0.0
-        added_ms, _ = min(map(entry_order, ids))
-        return min(overdue, redis_now - added_ms / 1000)
+        entries = [key_of(item.received) for item in (*self.items, *self.waiting)]
+        entries += [(stream_key, first) for stream_key, (first, _) in self.spilled.items()]
+        for stream_key, entry_id in entries:
+            added_ms, _ = entry_order(entry_id)
+            yield stream_key, min(overdue, redis_now - added_ms / 1000)
 
     def spill(self, received: Received) -> None:
         first, last = self.spilled.get(received.key, (received.id, received.id))

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 import sys
+import threading
+from collections import deque
 from collections.abc import Collection, Iterator, Sequence
 from datetime import datetime, timedelta
 
@@ -13,7 +16,7 @@ from zzol_relay.base.events.event import entry_fields
 from zzol_relay.base.redis.keys import logical_stream
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.sql.poller.claim_query import select_outgoing, to_outgoing
-from zzol_relay.recovery.losses.shard_state import BEGINNING
+from zzol_relay.recovery.losses.shard_state import BEGINNING, PublishedEntry
 from zzol_relay.recovery.losses.sql.republish import RepublishStore
 from zzol_relay.recovery.losses.sql.verification import MAX_MARK_COMMIT_LAG, VerificationStore
 
@@ -21,12 +24,46 @@ _CLOCK_STEP = timedelta(minutes=1)
 """Start each search this much earlier than necessary, in case a clock was adjusted."""
 
 
+@dataclasses.dataclass(slots=True, eq=False)
+class _Search:
+    """One call to ``find``, for entries between ``low`` and ``high`` that were marked from ``since`` to ``until``."""
+
+    stream_key: str
+    low: tuple[int, int]
+    high: tuple[int, int]
+    since: datetime
+    until: datetime
+    found: dict[str, int] = dataclasses.field(default_factory=dict)
+    """The rows that the caller hasn't taken yet. It takes them after each page."""
+    is_over: bool = False
+    error: Exception | None = None
+
+    def overlaps(self, other: _Search) -> bool:
+        is_same_stream = logical_stream(self.stream_key) == logical_stream(other.stream_key)
+        return is_same_stream and self.since <= other.until and other.since <= self.until
+
+    def add(self, page: Sequence[PublishedEntry]) -> None:
+        for row in page:
+            if row.stream_key == self.stream_key and row.entry_id and self.low < entry_order(row.entry_id) < self.high:
+                self.found[row.entry_id] = row.id
+
+
 class TrimmedRows:
-    """Synchronous queries for trimmed events. Database errors propagate to the caller."""
+    """Synchronous queries for trimmed events. Database errors propagate to the caller. Thread-safe.
+
+    No index leads to one shard's rows, so a search scans the whole stream's. Shards usually lose entries together,
+    and therefore share scans: the searches that arrive during one scan are all served by the next. They can't join the
+    running scan, which may have passed their rows.
+    """
 
     def __init__(self, database: Database, settings: Settings) -> None:
         self._db = database
         self._settings = settings
+        self._lock = threading.Lock()
+        """Held while a thread reads the next page, for its own search or for others."""
+        self._waiting: deque[_Search] = deque()
+        self._served: list[_Search] = []
+        self._pages: Iterator[list[PublishedEntry]] = iter(())
 
     def find(self, stream_key: str, after: str, before: str, now_ms: int) -> Iterator[dict[str, int]]:
         """Find the outbox rows for a shard's entries strictly between the IDs ``after`` and ``before``.
@@ -45,9 +82,55 @@ class TrimmedRows:
 
         since = max(time_of(low[0]) - _CLOCK_STEP, BEGINNING)
         until = min(now, time_of(high[0]) + MAX_MARK_COMMIT_LAG)
-        for page in VerificationStore(self._db).published_in({logical_stream(stream_key): since}, until):
-            ours = (row for row in page if row.stream_key == stream_key and row.entry_id)
-            yield {row.entry_id: row.id for row in ours if low < entry_order(row.entry_id) < high}
+        search = _Search(stream_key, low, high, since, until)
+        self._waiting.append(search)
+        try:
+            is_over = False
+            while not is_over:
+                with self._lock:
+                    if not search.is_over:
+                        self._read_page()
+                    found, search.found = search.found, {}
+                    is_over = search.is_over
+                if search.error is not None:
+                    raise search.error
+                yield found
+        finally:
+            # The caller may have stopped early.
+            search.is_over = True
+
+    def _read_page(self) -> None:
+        self._served = [search for search in self._served if not search.is_over]
+        if not self._served:
+            self._start_scan()
+        failure = None
+        try:
+            page = next(self._pages, None)
+        except Exception as error:
+            page = None
+            failure = error
+        except BaseException:
+            # The other searches must not take the interrupted scan for a complete one.
+            self._waiting.extend(self._served)
+            self._served = []
+            raise
+        for search in self._served:
+            if page is None:
+                search.error = failure
+                search.is_over = True
+            else:
+                search.add(page)
+
+    def _start_scan(self) -> None:
+        """Serve the oldest waiting search, and those that overlap with it."""
+        arrived = [self._waiting.popleft() for _ in range(len(self._waiting))]
+        waiting = [search for search in arrived if not search.is_over]
+        first = waiting[0]
+        self._served = [search for search in waiting if search is first or search.overlaps(first)]
+        self._waiting.extend(search for search in waiting if search not in self._served)
+        since = min(search.since for search in self._served)
+        until = max(search.until for search in self._served)
+        self._pages = VerificationStore(self._db).published_in({logical_stream(first.stream_key): since}, until)
 
     def entries(self, row_ids: Sequence[int]) -> dict[str, list[bytes]]:
         """Rebuild the entry fields for these rows, and return them by entry ID. Omit rows that no longer exist."""
