@@ -189,6 +189,19 @@ def test_a_refused_event_leaves_the_transaction_usable():
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
+def test_calls_are_refused_while_rows_are_streamed():
+    with transaction.atomic():
+        with connection.connection.cursor(connection.Database.cursors.SSCursor) as cursor:
+            cursor.execute("SELECT 1 UNION SELECT 2")
+            for call in (lambda: record("room:A", "t"), lambda: cancel(uuid.uuid4()), lambda: position("room:A")):
+                with pytest.raises(RecordingError, match="unread rows"):
+                    call()
+            assert list(cursor.fetchall()) == [(1,), (2,)]
+        record("room:A", "after")
+    assert published() == [("after", 1)]
+
+
+@ON_ONE_DATABASE
 def test_mistakes_say_what_to_do(project):
     with pytest.raises(RecordingError, match=r"with transaction.atomic\(\):"):
         record("room:A", "t")

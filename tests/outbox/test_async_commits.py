@@ -126,14 +126,14 @@ async def test_a_rollback_by_another_task_between_two_events_makes_no_ghost(
             await relay.arecord_all(session, events)
         else:
             for event in events:
-                await relay.arecord(session, event)
+                await relay.arecord_now(session, event)
 
     async def roll_back(connection, before):
         for _ in range(before):
             await connection.exec_driver_sql("DO 0")
         await connection.exec_driver_sql("ROLLBACK")
 
-    for before in range(6):
+    for before in range(8):
         # They are too large to share an INSERT.
         events = [Event("room", "t", f"{before} {place}".ljust(1000)) for place in ("first", "second")]
         async with AsyncSession(one_connection) as session, session.begin():
@@ -141,7 +141,7 @@ async def test_a_rollback_by_another_task_between_two_events_makes_no_ghost(
             await asyncio.gather(record(session, events), roll_back(connection, before))
     committed = [json.loads(row.payload).strip() for row in outbox_rows(engine)]
     assert [value.strip() for value in values(redis_client)] == committed
-    assert any(f"{before} second" in committed and f"{before} first" not in committed for before in range(6))
+    assert any(f"{before} second" in committed and f"{before} first" not in committed for before in range(8))
 
 
 class CancelledAt:

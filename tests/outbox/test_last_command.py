@@ -19,7 +19,7 @@ ON_MYSQLDB = pytest.mark.parametrize("engine_driver", ["mysqldb"], indirect=True
 
 @pytest.fixture
 def relay(engine, make_relay):
-    execute(engine, "CREATE TABLE note (id BIGINT AUTO_INCREMENT PRIMARY KEY)")
+    execute(engine, "CREATE TABLE note (id BIGINT UNSIGNED AUTO_INCREMENT PRIMARY KEY)")
     return make_relay(engine, worker=False)
 
 
@@ -30,7 +30,8 @@ def selects(connection):
 @ON_MYSQLDB_TOO
 def test_a_commit_right_after_recording_reads_nothing(relay, engine, redis_client):
     with relay.begin(engine) as connection:
-        before = selects(connection)
+        # record_now() reads LAST_INSERT_ID(), in order to restore it.
+        before = selects(connection) + 1
         relay.record_now(connection, "room:A", "t", 1)
         relay.record(connection, "room:B", "t", 2)
         driver = connection.connection.dbapi_connection

@@ -22,7 +22,7 @@ from zzol_relay.base.database.connections.before_command import command_hook
 pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.main_path, ON_ONE_DATABASE]
 
 ON_EACH_DRIVER = pytest.mark.parametrize("driver", DRIVERS)
-STAGING = "SELECT id FROM information_schema.processlist WHERE db = DATABASE() AND info LIKE 'INSERT%scheduled%'"
+STAGING = "SELECT id FROM information_schema.processlist WHERE db = DATABASE() AND info RLIKE 'INTO .*[s]cheduled'"
 
 
 @pytest.fixture(autouse=True)
@@ -87,12 +87,12 @@ def test_an_event_that_could_not_be_staged_fails_the_commit(producer, engine, dr
 
 
 @pytest.mark.parametrize("driver", ["pymysql", "mysqldb"])
-def test_an_event_is_rolled_back_by_a_procedure_that_was_still_running(producer, engine, driver):
+def test_no_event_is_recorded_while_a_procedure_can_still_fail(producer, engine, driver):
     def play(session):
         session.execute(text("INSERT INTO move VALUES (1)"))
         cursor = session.connection().connection.cursor()
         cursor.execute("CALL fail_late()")
-        with suppress(DBAPIError):
+        with pytest.raises(RecordingError, match="unread rows"):
             producer.record(session, "room:A", "moved", 1)
         with suppress(Exception):
             cursor.close()

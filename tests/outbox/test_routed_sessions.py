@@ -5,11 +5,12 @@ from datetime import timedelta
 
 import pytest
 from sqlalchemy import event, insert, select, text
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.outbox import column
+from tests.support.outbox import column, execute
 from tests.support.streams import outbox_rows, values
 from zzol_relay import RecordingError
 
@@ -99,6 +100,31 @@ def test_writes_on_both_connections_are_saved_with_one_warning(relay, engine, se
         session.commit()
     assert (count(engine, "shop_order"), values(redis_client)) == (2, [1, 2])
     assert caplog.text.count(WARNING) == 1
+
+
+@pytest.mark.parametrize("broken", ["orders", "events"])
+def test_no_event_is_saved_without_its_data_and_no_data_if_its_events_are_refused(relay, engine, session, broken):
+    # A listener postpones writing the events until their connection commits.
+    event.listen(session, "before_commit", lambda session: None)
+    # SQLAlchemy commits its connections in the order of their hashes.
+    for number in range(1, 13):
+        session.add_all([Order(id=number), Room(id=number)])
+        relay.record(session, "room:A", "t", number)
+        connection = session.connection(bind_arguments={"mapper": Order if broken == "orders" else Room})
+        execute(engine, f"KILL {connection.connection.thread_id()}")
+        with pytest.raises(DBAPIError):
+            session.commit()
+        session.close()
+    assert [count(engine, table) for table in ("shop_order", "zzol_outbox_event")] == [0, 0]
+
+
+def test_another_connection_with_an_outer_transaction_is_not_committed(relay, engine, make_engine):
+    with make_engine(engine.url).connect() as orders, orders.begin() as outer:
+        with RoutingSession(engine, info={"orders": orders}) as session, session.begin():
+            session.add_all([Order(id=1), Room(id=1)])
+            relay.record(session, "room:A", "t")
+        outer.rollback()
+    assert (count(engine, "shop_order"), count(engine, "shop_room")) == (0, 1)
 
 
 def test_what_is_safe_is_neither_refused_nor_warned_of(relay, session, redis_client, caplog):

@@ -11,7 +11,6 @@ from unittest import mock
 import pymysql
 import pytest
 from sqlalchemy import QueuePool, create_engine
-from sqlalchemy.orm import SessionTransaction
 
 from tests.support.databases import ON_ONE_DATABASE
 from zzol_relay import ConfigurationError, Relay, Settings
@@ -29,7 +28,8 @@ OPTIONAL = {
 }
 REQUIRED = {
     "SQLAlchemy": "_creator _invoke_creator cparams _flushing _connection_record _sa_instance_state _prepare_impl"
-    " _new _dirty _deleted _key_switches _expire _execution_options _max_overflow _on_connect_isolation_level",
+    " _new _dirty _deleted _key_switches _expire _execution_options _max_overflow _on_connect_isolation_level"
+    " _connections _has_events _join",
     "PyMySQL": "_request_authentication _sock _read_timeout _write_timeout _execute_command _read_packet",
     "redis": "_sock",
 }
@@ -58,8 +58,6 @@ def run(redis_server, redis_client):
 @pytest.mark.usefixtures("relay_tables")
 def test_events_are_applied_at_their_first_attempt_without_the_optional_names(run, database_url):
     renames = [f"{library}:{name}" for library, name in pairs(OPTIONAL)]
-    if hasattr(SessionTransaction, "connections"):
-        renames.append("sqlalchemy:_connections")
     output = run("plain", database_url, *renames)
     assert "WORKS" in output
     assert "no TCP timeouts" in output

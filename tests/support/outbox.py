@@ -130,3 +130,13 @@ def let_time_pass(engine: Engine, client: redis.Redis, seconds: int) -> None:
     for key in client.keys("*"):
         if (left := client.pttl(key)) >= 0:
             client.pexpire(key, left - seconds * 1000)
+
+
+def take_id_of_timer(relay: Relay, engine: Engine, event: Event) -> None:
+    """Record an event with a waiting timer's ID, which only a race between two open transactions can do."""
+    stand_in = uuid.uuid4()
+    rename = "UPDATE zzol_outbox_scheduled SET event_id = :new WHERE event_id = :old"
+    execute(engine, rename, old=event.event_id.bytes, new=stand_in.bytes)
+    with relay.begin(engine) as connection:
+        relay.record(connection, event)
+    execute(engine, rename, old=stand_in.bytes, new=event.event_id.bytes)

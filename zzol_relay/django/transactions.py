@@ -22,6 +22,7 @@ from django.apps import apps
 from django.db import connections
 from sqlalchemy.exc import DBAPIError
 
+from zzol_relay.base.database.connections.unread_rows import refuse_unread_rows
 from zzol_relay.base.errors import RecordingError, SchemaError
 from zzol_relay.base.interruptions import is_interruption
 from zzol_relay.django.databases import borrowed, django_error, refuse_in_test_server
@@ -42,6 +43,7 @@ def atomic_connection(alias: str) -> Iterator[Any]:
     wrapper.validate_thread_sharing()
     wrapper.validate_no_broken_transaction()
     try:
+        refuse_unread_rows(wrapper.connection)
         yield wrapper
     except DBAPIError as error:
         # Mark the block for rollback, as a failed Model.save() does. The server may already have rolled back, so later

@@ -2,7 +2,8 @@
 
 An event passes through these modules on its way from ``record()`` to its stream:
 
-1. ``recorder`` validates the event, and returns an ``unnumbered`` copy. ``pending`` keeps the event until the commit.
+1. ``recorder`` validates the event, runs ``autoflush``, and returns an ``unnumbered`` copy. ``pending`` keeps the event
+   until the commit.
 2. Just before the commit, ``transactions`` has ``outbox/sql/writer.py`` insert its row, with a sequence number from
    ``outbox/sql/sequences.py``. ``sessions`` reports when a Session commits, and how its transaction ended.
 3. ``after_commit`` publishes the event immediately, and marks its row as published shortly afterwards. ``waiters`` lets

@@ -7,6 +7,7 @@ on the connection. The driver's hook reports each command before it is sent:
 |---|---|
 | ``COMMIT``, or anything that may commit | All pending events are written to the outbox. |
 | ``ROLLBACK`` | They are forgotten. |
+| ``ROLLBACK TO SAVEPOINT`` | Held events are forgotten, since setting the savepoint has staged all earlier ones. |
 | any other | Held events are *staged* in a table, so that the server decides whether they survive. |
 
 The relay's own statements don't count, because we see how they end. Without a hook, events are staged at the call.
@@ -26,12 +27,12 @@ from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from zzol_relay.base.database.connections.before_command import CommandHook, Work
-from zzol_relay.base.database.connections.errors import error_code
-from zzol_relay.base.database.connections.statement_effects import Effect, effect_of
+from zzol_relay.base.database.connections.errors import error_code, is_missing_savepoint
+from zzol_relay.base.database.connections.statement_effects import Effect, effect_of, savepoint_to_undo
 from zzol_relay.base.errors import RecordingError
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.repeated_ids import repeated_id
-from zzol_relay.outbox.sql.staging import StagedEvent, StagingStore
+from zzol_relay.outbox.sql.staging import Staged, StagingStore
 
 _DEADLOCK = 1213
 _WAITING = "is already waiting for this transaction's commit; an event is recorded once"
@@ -86,14 +87,13 @@ class PendingEvents:
         self._held_ids: set[uuid.UUID] = set()
         self._session_id: int | None = None
         """The connection's ID when the first held event arrived. A reconnect rolls back without sending a command."""
-        self._staged: dict[uuid.UUID, StagedEvent] = {}
-        """In the order of recording. Their rows may have been rolled back since."""
+        self._staged = Staged()
         self._failure: str | None = None
         """Why an event may be missing, in which case the transaction must not commit."""
 
     @property
     def has_work(self) -> bool:
-        return bool(self._held or self._staged or self._failure)
+        return bool(self._held or self._staged.events or self._failure)
 
     @property
     def is_sending(self) -> bool:
@@ -143,28 +143,24 @@ class PendingEvents:
         self._held_ids.update(row.event_id for row in rows)
 
     def stage(self, connection: Connection, rows: Sequence[OutgoingEvent]) -> None:
-        for staged in self._staging.add(connection, rows):
-            # An earlier event with this ID must have been rolled back. Remove it so that the new event goes last.
-            self.forget(staged.row.event_id)
-            self._staged[staged.row.event_id] = staged
+        self._staging.add(connection, rows, self._staged)
 
     def forget(self, event_id: uuid.UUID) -> None:
         """Forget a staged event that is known to be rolled back."""
-        self._staged.pop(event_id, None)
+        self._staged.events.pop(event_id, None)
 
     def may_have(self, event_id: uuid.UUID) -> bool:
-        return event_id in self._held_ids or event_id in self._staged
+        return event_id in self._held_ids or event_id in self._staged.events
 
     def has_channel(self, connection: Connection, channel: str) -> bool:
         is_held = any(row.event.channel == channel for row in self._held)
-        return is_held or bool(self._staged_in(connection, [channel]))
+        return is_held or bool(self._staging.survivors_in(connection, self._staged, [channel]))
 
     def refuse_repeats(self, connection: Connection, event_ids: Sequence[uuid.UUID]) -> None:
         """Raise ``InvalidEventError`` if an ID is given twice, or belongs to a pending event."""
         taken = set()
-        if not self._staged.keys().isdisjoint(event_ids):
-            survivors = self._staging.survivors_so_far(connection, list(self._staged.values()))
-            taken = {each.row.event_id for each in survivors}
+        if staged := [self._staged.events[each] for each in event_ids if each in self._staged.events]:
+            taken = {each.row.event_id for each in self._staging.survivors_so_far(connection, staged)}
         for event_id in event_ids:
             if event_id in taken or event_id in self._held_ids:
                 raise repeated_id(event_id, _WAITING)
@@ -175,24 +171,24 @@ class PendingEvents:
         held = self._take_held(channels)
         self._refuse_if_failed()
         # Remember the staged ones, because rolling back to a savepoint could bring their rows back.
-        return self._staging.take(connection, self._staged_in(connection, channels)) + held
+        return self._staging.take(connection, self._staging.survivors_in(connection, self._staged, channels)) + held
 
     def take_all(self, connection: Connection, *, may_go_on: bool = False) -> list[OutgoingEvent]:
         """Remove and return the events that haven't been rolled back, for the caller to write and then commit."""
         held = self._take_held()
         self._refuse_if_failed()
-        if not self._staged:
+        if not self._staged.events:
             return held
-        staged = list(self._staged.values())
+        staged = list(self._staged.events.values())
         if not may_go_on:
-            self._staged = {}
+            self._staged = Staged()
         return self._staging.take(connection, self._staging.survivors(connection, staged)) + held
 
     def roll_back(self) -> None:
         """Forget the events, because the whole transaction is about to be rolled back."""
         self._held = []
         self._held_ids = set()
-        self._staged = {}
+        self._staged = Staged()
         self._stop_listening()
 
     def before_command(self, sql: str | bytes) -> Work | None:
@@ -215,7 +211,8 @@ class PendingEvents:
             return None
         self._note_command()
         if self._held:
-            return self._stage_held
+            name = savepoint_to_undo(sql)
+            return self._stage_held if name is None else functools.partial(self._undo_held, savepoint=name)
         if self._live_owner() is None and self._failure is None:
             self._stop_listening()
         return None
@@ -246,6 +243,23 @@ class PendingEvents:
             self.fail(error)
             raise
 
+    def _undo_held(self, connection: Connection, savepoint: str) -> None:
+        """Drop the held events. Staging them just for the rollback would leave a gap lock that blocks other channels.
+
+        The hook doesn't see how a command ends, so we send the rollback first. Repeating it has no further effect.
+        """
+        owner = self._live_owner() or self
+        held = self._take_held()
+        try:
+            with owner.statements():
+                connection.exec_driver_sql(f"ROLLBACK TO SAVEPOINT {savepoint}")
+        except BaseException as error:
+            if not (isinstance(error, DBAPIError) and is_missing_savepoint(error)):
+                self.fail(error)
+                raise
+            # The application's statement will fail too, and undo nothing.
+            self.hold(held)
+
     def _take_held(self, channels: Collection[str] | None = None) -> list[OutgoingEvent]:
         if self._held and self._hook is not None and self._hook.session_id() != self._session_id:
             self._failure = "a reconnect"
@@ -255,12 +269,6 @@ class PendingEvents:
         self._held = [row for row in self._held if row.event_id in self._held_ids]
         # After a failure, staging could create ghosts: the events' changes may have been rolled back.
         return [] if self._failure else taken
-
-    def _staged_in(self, connection: Connection, channels: Collection[str]) -> list[StagedEvent]:
-        if not any(each.row.event.channel in channels for each in self._staged.values()):
-            return []
-        survivors = self._staging.survivors_so_far(connection, list(self._staged.values()))
-        return [each for each in survivors if each.row.event.channel in channels]
 
     def _refuse_if_failed(self) -> None:
         if self._failure is not None:

@@ -9,6 +9,9 @@ a row, so we watch its statements:
 | anything | only read | proceeds |
 | only events | wrote data | is rejected |
 | events and data | wrote data | proceeds with a one-time warning, as the events may describe either write |
+
+In the last case, the events are written first and committed last. A failure can then leave data without its events, but
+never events without their data.
 """
 
 from __future__ import annotations
@@ -17,11 +20,14 @@ from typing import Any
 from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine, event
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import SessionTransaction
 
+from zzol_relay.base.database.sqlalchemy_private import is_committed_by
 from zzol_relay.base.errors import RecordingError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting.masking import mask_url
-from zzol_relay.outbox.transactions import rolling_back_on_error
+from zzol_relay.outbox.transactions import finish_all, rolling_back_on_error
 from zzol_relay.outbox.writes import ANY_DATA, WriteTracker, Written
 
 _log = get_logger("zzol_relay.recorder")
@@ -32,7 +38,8 @@ _warned: WeakSet[Engine] = WeakSet()
 class RoutingCheck:
     """Watches the connections used by one Session transaction."""
 
-    def __init__(self) -> None:
+    def __init__(self, transaction: SessionTransaction) -> None:
+        self._transaction = transaction
         self.watched: dict[Connection, WriteTracker] = {}
         self._guarded: set[Connection] = set()
 
@@ -66,9 +73,23 @@ class RoutingCheck:
 
     def _before_commit(self, connection: Connection) -> None:
         with rolling_back_on_error(connection):
-            for ours in self.watched.values():
-                if Written.EVENTS in ours.written:
-                    self._check(ours)
+            with_events = [each.connection for each in self.watched.values() if Written.EVENTS in each.written]
+            for each in with_events:
+                self._check(self.watched[each])
+            if self._transaction.is_active:
+                # The application is committing this one connection, and not the Session.
+                return
+            for each in with_events:
+                if self._is_yet_to_commit(each):
+                    finish_all(each)
+            if connection in with_events:
+                for other in self.watched.values():
+                    has_only_data = other.written & ANY_DATA and other.connection not in with_events
+                    if has_only_data and self._is_yet_to_commit(other.connection):
+                        _commit_early(other.connection)
+
+    def _is_yet_to_commit(self, connection: Connection) -> bool:
+        return connection.in_transaction() and is_committed_by(self._transaction, connection)
 
     def _check(self, ours: WriteTracker) -> None:
         others = [each for each in self.watched.values() if each is not ours]
@@ -86,6 +107,16 @@ class RoutingCheck:
                 " on the outbox's connection",
                 extra={"outbox": _address(ours)},
             )
+
+
+def _commit_early(connection: Connection) -> None:
+    """Commit through the driver, because the Session would fail on a ``Connection`` that had already committed."""
+    driver_error = connection.dialect.loaded_dbapi.Error
+    try:
+        connection.connection.commit()
+    except driver_error as error:
+        connection.invalidate(error)
+        raise DBAPIError.instance(None, None, error, driver_error, connection_invalidated=True) from error
 
 
 def _address(watched: WriteTracker) -> str:

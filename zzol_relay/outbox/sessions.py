@@ -87,6 +87,12 @@ def track_given_connection(session: Session, connection: Connection) -> None:
         routing.watched[connection].was_used_before = True
 
 
+def routed_connections(session: Session) -> list[Connection]:
+    """Return the usable connections of a Session that overrides ``get_bind``."""
+    routing = _tracker_of(session).routing
+    return [] if routing is None else [each for each in routing.watched if not each.invalidated]
+
+
 def call_at_end(session: Session, callback: Callable[[bool], None]) -> None:
     """Call ``callback(committed)`` when the Session commits or is closed. A rollback discards the callback."""
     _current_scope(session).callbacks.append(callback)
@@ -142,7 +148,7 @@ def _after_begin(session: Session, transaction: SessionTransaction, connection: 
     is_routed = getattr(session.get_bind, "__func__", None) is not Session.get_bind
     # A two-phase commit is atomic across connections, so it needs no routing check.
     if is_routed and not session.twophase:
-        tracker.routing = tracker.routing or RoutingCheck()
+        tracker.routing = tracker.routing or RoutingCheck(transaction)
         tracker.routing.watch(connection)
     if tracker.missing_commit:
         tracker.missing_commit.watch(session, connection)
@@ -224,7 +230,8 @@ def _end(tracker: _Tracker) -> None:
     for callback in scope.callbacks:
         callback(tracker.committed)
     for recorded in tracker.transactions:
-        if tracker.committed and tracker.has_late_check and recorded.connection.in_transaction():
-            # The Session joined an outer transaction, so the connection's commit listener hasn't run the check.
+        # If the Session joined an outer transaction, the connection's commit listener hasn't run the check.
+        is_unchecked = tracker.committed and tracker.has_late_check and recorded.connection.in_transaction()
+        if is_unchecked and not recorded.has_unread_rows():
             recorded.drop_rolled_back()
         recorded.leave(committed=tracker.committed, own=tracker.event_ids)

@@ -20,6 +20,7 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from zzol_relay.base.database.connections.before_command import command_hook
 from zzol_relay.base.database.connections.errors import is_missing_table
 from zzol_relay.base.database.connections.interrupted import discarding_if_interrupted
+from zzol_relay.base.database.connections.unread_rows import has_unread_rows
 from zzol_relay.base.errors import RecordingError, RelayError, SchemaError
 from zzol_relay.base.events.event import Event
 from zzol_relay.base.interruptions import is_interruption
@@ -27,6 +28,7 @@ from zzol_relay.outbox.loop_locks import LoopLocks
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.pending import PendingEvents
 from zzol_relay.outbox.scheduled.sql.store import ScheduledStore
+from zzol_relay.outbox.sql.insert_id import keeping_insert_id
 from zzol_relay.outbox.sql.staging import StagingStore
 from zzol_relay.outbox.sql.writer import OutboxWriter
 from zzol_relay.outbox.unnumbered import assign_sequence, unnumbered
@@ -115,7 +117,7 @@ class OpenTransaction:
         ``chosen_ids`` are the event IDs that the caller has supplied. With ``now``, the channels are locked right away.
         """
         if not self.connection.in_transaction():
-            # A connection borrowed from Django has run nothing yet, which would look like an ended transaction.
+            # A ``relay.begin`` block may have ended its first transaction, and run nothing since.
             self.connection.begin()
         # A read-only transaction never commits, so its events must reach the server now to be refused.
         hook = None if _READ_ONLY in vars(self.connection) else command_hook(self.connection)
@@ -125,15 +127,15 @@ class OpenTransaction:
             with self.statements():
                 self.pending.refuse_repeats(self.connection, chosen_ids)
         if now:
-            self._write_now(rows, is_refusable=bool(chosen_ids) or rows[0].event.sequence is not None)
+            self._write_now(rows, chosen_ids)
             for event_id in chosen_ids:
                 # An earlier event with this ID was rolled back, and must not get this event's number.
                 self._unnumbered.pop(event_id, None)
             return [row.event for row in rows]
         returned = [unnumbered(row.event) if row.event.ordered else row.event for row in rows]
-        if not self._can_wait(rows, chosen_ids):
-            self._write_now(rows, is_refusable=bool(chosen_ids))
-        elif hook is not None and not hook.has_unread_reply():
+        if not self._can_wait(rows, chosen_ids, can_hold=hook is not None):
+            self._write_now(rows, chosen_ids)
+        elif hook is not None:
             self.pending.hold(rows)
         else:
             with self.statements(), savepoint(self.connection) if len(rows) > 1 else nullcontext():
@@ -143,26 +145,29 @@ class OpenTransaction:
                 self._unnumbered[row.event_id] = copy
         return returned
 
-    def _can_wait(self, rows: list[OutgoingEvent], chosen_ids: Sequence[uuid.UUID]) -> bool:
+    def _can_wait(self, rows: list[OutgoingEvent], chosen_ids: Sequence[uuid.UUID], *, can_hold: bool) -> bool:
         if not any(row.event.ordered for row in rows):
-            # Channels without a key have no lock to postpone.
-            return False
+            # Channels without a key have no lock to postpone, but a held event needn't restore LAST_INSERT_ID().
+            return can_hold and len(rows) == 1 and not chosen_ids
         if not chosen_ids:
             return True
         with self.statements():
             return self.staging.can_stage(self.connection, chosen_ids)
 
-    def _write_now(self, rows: list[OutgoingEvent], *, is_refusable: bool) -> None:
+    def _write_now(self, rows: list[OutgoingEvent], chosen_ids: Sequence[uuid.UUID]) -> None:
         """Write the events to the outbox, after the pending events of their channels."""
         connection = self.connection
         channels = {row.event.channel for row in rows if row.event.ordered}
-        if channels and self.pending.has_work:
-            with self._losing_no_event():
-                self._write(connection, self.pending.take_channels(connection, channels))
-        # Use a savepoint if the write could fail partway: the database may reject one of several events, or an event ID
-        # or sequence number supplied by the caller.
-        with self.statements(), savepoint(connection) if is_refusable or len(rows) > 1 else nullcontext():
-            self._write(connection, rows)
+        # The database may reject one of several events, or an event ID or sequence number supplied by the caller.
+        may_fail_partway = len(rows) > 1 or bool(chosen_ids) or rows[0].event.sequence is not None
+        with self.statements():
+            self.scheduled.refuse_waiting_ids(connection, chosen_ids)
+            with keeping_insert_id(connection):
+                if channels and self.pending.has_work:
+                    with self._losing_no_event():
+                        self._write(connection, self.pending.take_channels(connection, channels))
+                with savepoint(connection) if may_fail_partway else nullcontext():
+                    self._write(connection, rows)
 
     @contextmanager
     def _losing_no_event(self) -> Iterator[None]:
@@ -211,6 +216,9 @@ class OpenTransaction:
                 " the position would not match the state that you read. Call position() first, or use record_now()"
             )
 
+    def has_unread_rows(self) -> bool:
+        return not self.connection.invalidated and has_unread_rows(self.connection.connection.dbapi_connection)
+
     @property
     def is_finished(self) -> bool:
         """Whether ``events`` is known to hold exactly the events that are in the outbox, with their row IDs."""
@@ -233,7 +241,9 @@ class OpenTransaction:
     def finish_before_command(self, connection: Connection, *, may_go_on: bool) -> None:
         """Like ``finish``, for a commit that only the driver's hook has seen. Use only ``connection`` for SQL."""
         with self._losing_no_event():
-            self._write(connection, self.pending.take_all(connection, may_go_on=may_go_on))
+            rows = self.pending.take_all(connection, may_go_on=may_go_on)
+            with keeping_insert_id(connection) if rows and may_go_on else nullcontext():
+                self._write(connection, rows)
         self._check(connection, start=self._checked)
         self._checked = len(self.events)
 
@@ -288,9 +298,9 @@ class OpenTransaction:
 
     def _leave_outer_transaction(self, committed: bool, own: Collection[uuid.UUID]) -> None:
         is_last_user = not self.users
-        if committed and is_last_user and self.pending.has_work:
+        if committed and is_last_user and self.pending.has_work and not self.has_unread_rows():
             # Write the pending events now, since the outer transaction may belong to a test and never commit.
-            with self.statements(), savepoint(self.connection):
+            with self.statements(), keeping_insert_id(self.connection), savepoint(self.connection):
                 self.finish()
         self.loop_locks.is_committing = False
         events = [row for row in self.events if row.event_id in own]

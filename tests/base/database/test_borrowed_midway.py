@@ -7,10 +7,10 @@ import pytest
 from sqlalchemy import Engine, event
 from sqlalchemy.exc import OperationalError
 
-from zzol_relay.base.database.connections.borrowed import borrow_midway
+from zzol_relay.base.database.connections.borrowed import borrow
 
 
-@pytest.mark.parametrize("name", ["begin", "rollback"])
+@pytest.mark.parametrize("name", ["engine_connect", "begin", "rollback"])
 def test_listeners_of_all_engines_see_no_event_if_a_statement_fails(name):
     seen = []
 
@@ -20,7 +20,7 @@ def test_listeners_of_all_engines_see_no_event_if_a_statement_fails(name):
     event.listen(Engine, name, listener)
     try:
         with closing(sqlite3.connect(":memory:")) as driver:
-            borrowed = borrow_midway(driver, "sqlite", {})
+            borrowed = borrow(driver, "sqlite", {})
             with pytest.raises(OperationalError, match="no such table"):
                 borrowed.exec_driver_sql("SELECT * FROM missing")
     finally:

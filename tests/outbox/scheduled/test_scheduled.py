@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 from tests.support.dashboard import PASSWORD, READONLY, Visitor, served
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.grants import create_user
-from tests.support.outbox import STREAMS, column, execute, record
+from tests.support.outbox import STREAMS, column, execute, record, take_id_of_timer
 from tests.support.ports import NOBODY
 from tests.support.procedures import connect, run
 from tests.support.streams import entries_in_order, outbox_rows, values
@@ -35,8 +35,7 @@ def schedule(relay: Relay, engine: Engine, data: Any, at: Any = NOW, channel: st
 
 
 def take_id(relay: Relay, engine: Engine, event_id: uuid.UUID) -> uuid.UUID:
-    with Session(engine) as session, session.begin():
-        relay.record(session, Event("room:A", "t", 0, event_id=event_id))
+    take_id_of_timer(relay, engine, Event("room:A", "t", 0, event_id=event_id))
     return event_id
 
 

@@ -43,11 +43,12 @@ def test_timers_compile_their_statements_once(relay, engine, monkeypatch):
 
 
 @ON_MYSQLDB_TOO
-def test_a_timer_takes_one_statement_and_locks_no_channel(relay, engine):
+def test_a_timer_takes_one_insert_and_locks_no_channel(relay, engine):
     with Session(engine) as session, session.begin():
         statements = statements_of(session)
         relay.record(session, "room:A", "t", at=LATER)
-    assert len(statements) == 1
+    # The other two statements save and restore LAST_INSERT_ID().
+    assert ["LAST_INSERT_ID" in each for each in statements] == [True, False, True]
     assert column(engine, "SELECT channel FROM zzol_outbox_channel") == []
 
 

@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy.orm import Session
 
 from tests.support.databases import ON_MARIADB_11_TOO, ON_MYSQLDB_TOO, ON_ONE_DATABASE
-from tests.support.outbox import STREAMS, column, execute, record
+from tests.support.outbox import STREAMS, column, execute, record, take_id_of_timer
 from tests.support.procedures import connect, run
 from tests.support.streams import outbox_rows, values
 from tests.support.waiting import wait_until
@@ -37,8 +37,7 @@ def schedule(relay: Any, engine: Any, *channels: str, at: timedelta = NOW) -> li
 
 def schedule_and_take_its_id(relay: Any, engine: Any, channel: str) -> None:
     (used,) = schedule(relay, engine, channel)
-    with Session(engine) as session, session.begin():
-        relay.record(session, Event(channel, "t", event_id=used))
+    take_id_of_timer(relay, engine, Event(channel, "t", event_id=used))
 
 
 def create_counters(engine: Any, *channels: str) -> None:

@@ -28,9 +28,9 @@ def check_sqlalchemy() -> None:
 
     if is_original("sqlalchemy", Session):
         _check_session(Session)
-    _check_attributes(SessionTransaction, "_new", "_dirty", "_deleted", "_key_switches")
+    _check_attributes(SessionTransaction, "_new", "_dirty", "_deleted", "_key_switches", "_connections")
     _check_attributes(InstanceState, "_expire")
-    _check_attributes(Connection, "_execution_options")
+    _check_attributes(Connection, "_execution_options", "_has_events", "_join")
     _check_attributes(QueuePool, "_max_overflow")
     _check_attributes(DefaultDialect, "_on_connect_isolation_level")
     # Payload serialization needs _sa_instance_state to detect ORM objects and apply their models' masking.
@@ -117,6 +117,14 @@ def replace_execution_options(connection: Connection, options: Mapping[str, Any]
     vars(connection)["_execution_options"] = options
 
 
+def begin_without_events(engine: Engine, pooled: PoolProxiedConnection) -> Connection:
+    """Return a connection in a transaction, without firing ``engine_connect`` or ``begin``. Later events do fire."""
+    connection = Connection(engine, pooled, _has_events=False)
+    connection.begin()
+    connection.dispatch = connection.dispatch._join(engine.dispatch)
+    return connection
+
+
 # Sessions
 
 
@@ -142,14 +150,14 @@ def as_if_flushing(session: Session) -> Iterator[None]:
 
 
 def connections_version(transaction: SessionTransaction | None) -> int:
-    """Return a number that increases whenever a connection joins the transaction. It isn't an exact count.
+    """Return a number that increases whenever a connection joins the transaction. It isn't an exact count."""
+    return 0 if transaction is None else len(transaction._connections)
 
-    The transaction's connections are public only since SQLAlchemy 2.1.7.
-    """
-    if transaction is None:
-        return 0
-    public = getattr(transaction, "connections", None)
-    return len(transaction._connections if public is None else public)
+
+def is_committed_by(transaction: SessionTransaction, connection: Connection) -> bool:
+    """Return whether the Session's commit ends the connection's transaction, which may instead be an outer one."""
+    _, joined, should_commit, _ = transaction._connections[connection]
+    return should_commit and joined is connection.get_transaction()
 
 
 class FlushedStates(NamedTuple):

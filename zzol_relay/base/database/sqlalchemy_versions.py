@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -9,9 +10,12 @@ import sqlalchemy
 
 from zzol_relay.base.errors import ConfigurationError
 
-__all__ = ["await_", "sqlite_url"]
+__all__ = ["CLOSES_ASYNC_CURSORS", "await_", "sqlite_url"]
 
-_IS_2_0 = sqlalchemy.__version__.startswith("2.0.")
+_VERSION = tuple(map(int, re.findall(r"\d+", sqlalchemy.__version__)[:3]))
+_IS_2_0 = _VERSION < (2, 1)
+CLOSES_ASYNC_CURSORS = _VERSION >= (2, 0, 44)
+"""Whether a result closes its async driver's cursor, which makes the driver read the rest of the reply."""
 
 if not TYPE_CHECKING and _IS_2_0:
     from sqlalchemy.util.concurrency import await_only as await_

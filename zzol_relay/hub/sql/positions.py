@@ -13,6 +13,7 @@ from zzol_relay.base.database.connections.connection import Database, database_i
 from zzol_relay.base.database.connections.errors import is_missing_table
 from zzol_relay.base.database.connections.foreign_session import in_autocommit, qualified_tables
 from zzol_relay.base.database.connections.routing import Bind, is_routed
+from zzol_relay.base.database.connections.unread_rows import refuse_unread_rows
 from zzol_relay.base.database.sqlalchemy_private import session_binds
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
@@ -36,6 +37,7 @@ def read_position(
     if not key:
         raise InvalidEventError("channel", f"{channel!r} has no key, and so no position; write '{channel}:KEY'")
     connection = _connection_of(database, target() if isinstance(target, scoped_session) else target)
+    refuse_unread_rows(connection.connection.dbapi_connection)
     if in_autocommit(connection):
         raise ConfigurationError(
             "this connection is in AUTOCOMMIT mode, so the position would not match the state that you read. Use a"

@@ -43,7 +43,9 @@ class PreparedSql:
         ordered = tuple([parameters[name] for name in positions if name != IDS.key])
         return bytes_safe(connection).exec_driver_sql(prefix + text, ordered)
 
-    def insert_all(self, connection: Connection, rows: Sequence[dict[str, Any]]) -> CursorResult[*tuple[Any, ...]]:
+    def insert_all(
+        self, connection: Connection, rows: Sequence[dict[str, Any]], prefix: str
+    ) -> CursorResult[*tuple[Any, ...]]:
         """Expand this single-row INSERT to insert all ``rows`` in one statement. Not supported on SQLite."""
         text, constants, positions = self._compile(connection.dialect, rows[0])
         head, _, one_row = text.rpartition(" VALUES ")
@@ -51,7 +53,8 @@ class PreparedSql:
             positions = _NAMED.findall(one_row)
             one_row = _NAMED.sub("%s", one_row)
         ordered = tuple(row[name] if name in row else constants[name] for row in rows for name in positions)
-        return bytes_safe(connection).exec_driver_sql(f"{head} VALUES {', '.join([one_row] * len(rows))}", ordered)
+        all_rows = ", ".join([one_row] * len(rows))
+        return bytes_safe(connection).exec_driver_sql(f"{prefix}{head} VALUES {all_rows}", ordered)
 
     def _compile(self, dialect: Dialect, values: dict[str, Any]) -> tuple[str, dict[str, Any], Sequence[str] | None]:
         key = (dialect.name, dialect.driver)

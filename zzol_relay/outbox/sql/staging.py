@@ -7,20 +7,25 @@ commit, the surviving rows are deleted and their events are recorded.
 
 A staged row is a valid scheduled event that is already due. If a stored procedure commits without the relay's
 knowledge, the ``scheduled`` job records the event, so nothing is lost.
+
+On MySQL, we choose the rows' IDs, because generating one would change the application's ``LAST_INSERT_ID()``. A
+channel's rows are numbered from a random start, which keeps them in order for that job.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import secrets
 import uuid
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
+from typing import Any
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, select
 from sqlalchemy.exc import IntegrityError, StatementError
 
 from zzol_relay.base.batches import batched
 from zzol_relay.base.database.by_key import MAX_KEYS
-from zzol_relay.base.database.connections.foreign_session import on_latest
+from zzol_relay.base.database.connections.foreign_session import on_latest, row_locks_only
 from zzol_relay.base.database.connections.interrupted import OutOfStepError
 from zzol_relay.base.database.connections.lookups import Lookups
 from zzol_relay.base.database.dialect import utc_now
@@ -28,20 +33,42 @@ from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.errors import RecordingError
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.repeated_ids import IN_OUTBOX, repeated_id
-from zzol_relay.outbox.scheduled.sql.store import scheduled_values
+from zzol_relay.outbox.scheduled.sql.store import MIN_TIMER_ID, scheduled_values
 from zzol_relay.outbox.sql.prepared import PreparedSql
 from zzol_relay.outbox.sql.writer import OutboxWriter
+
+_MAX_ROWS_PER_CHANNEL = 2**32
 
 
 @dataclasses.dataclass(slots=True)
 class StagedEvent:
     row: OutgoingEvent
-    row_id: int | None
-    """The ID of the staged row. After a multi-row INSERT, only the first row's ID is known until ``survivors`` runs."""
-    first: StagedEvent | None = None
-    """The first event of that INSERT."""
+    row_id: int
     was_taken: bool = False
     """Whether we have deleted the row. Rolling back to a savepoint can bring it back."""
+
+
+@dataclasses.dataclass(slots=True)
+class Staged:
+    """What one transaction has staged. The rows may have been rolled back since."""
+
+    events: dict[uuid.UUID, StagedEvent] = dataclasses.field(default_factory=dict)
+    """In the order of recording."""
+    row_ids: dict[str, range] = dataclasses.field(default_factory=dict)
+    """For each channel, a range that includes the IDs of all its rows."""
+
+    def next_row_id(self, channel: str) -> int:
+        if channel in self.row_ids:
+            return self.row_ids[channel].stop
+        # Stay below the timers' IDs. Don't use ``random``, which the application may have seeded.
+        return MIN_TIMER_ID - _MAX_ROWS_PER_CHANNEL - secrets.randbits(62)
+
+    def add(self, row: OutgoingEvent, row_id: int) -> None:
+        # An earlier event with this ID must have been rolled back. Remove it so that the new event goes last.
+        self.events.pop(row.event_id, None)
+        self.events[row.event_id] = StagedEvent(row, row_id)
+        known = self.row_ids.get(row.event.channel, range(row_id, row_id))
+        self.row_ids[row.event.channel] = range(min(known.start, row_id), max(known.stop, row_id + 1))
 
 
 class StagingStore:
@@ -73,21 +100,25 @@ class StagingStore:
             raise repeated_id(next(iter(committed)), IN_OUTBOX)
         return False
 
-    def add(self, connection: Connection, rows: Sequence[OutgoingEvent]) -> list[StagedEvent]:
+    def add(self, connection: Connection, rows: Sequence[OutgoingEvent], staged: Staged) -> None:
         """Stage events that already have their IDs and timestamps."""
-        staged = []
         for group in self._writer.groups(connection, rows):
-            first = StagedEvent(group[0], self._insert_group(connection, group))
-            staged += [first, *(StagedEvent(row, None, first) for row in group[1:])]
-        return staged
+            values = [scheduled_values(row) for row in group]
+            if connection.dialect.name == "sqlite":
+                # SQLite would number the next timer after a row ID of our choice.
+                staged.add(group[0], self._insert_group(connection, group, values))
+                continue
+            for row, its_values in zip(group, values, strict=True):
+                its_values["id"] = staged.next_row_id(row.event.channel)
+                staged.add(row, its_values["id"])
+            self._insert_group(connection, group, values)
 
-    def _insert_group(self, connection: Connection, rows: Sequence[OutgoingEvent]) -> int:
-        values = [scheduled_values(row) for row in rows]
+    def _insert_group(self, connection: Connection, rows: Sequence[OutgoingEvent], values: list[dict[str, Any]]) -> int:
         try:
             if len(rows) == 1:
-                reply = self._insert.execute(connection, values[0])
+                reply = self._insert.execute(connection, values[0], row_locks_only(connection))
             else:
-                reply = self._insert.insert_all(connection, values)
+                reply = self._insert.insert_all(connection, values, row_locks_only(connection))
         except StatementError as error:
             # Keep the payloads, which are among the parameters, out of the application's logs.
             error.hide_parameters = True
@@ -108,18 +139,33 @@ class StagingStore:
 
     def _survivors(self, connection: Connection, staged: Sequence[StagedEvent]) -> list[StagedEvent]:
         found = self._row_ids(connection, staged)
-        for each in staged:
-            # An INSERT is atomic, so if its first row survived, all of its rows did.
-            if each.row_id is None and each.first and found.get(each.first.row.event_id) == each.first.row_id:
-                each.row_id = found.get(each.row.event_id)
         # The row ID must match too, because any transaction may have reused the event ID after a rollback.
-        return [each for each in staged if each.row_id is not None and found.get(each.row.event_id) == each.row_id]
+        return [each for each in staged if found.get(each.row.event_id) == each.row_id]
 
     def survivors_so_far(self, connection: Connection, staged: Sequence[StagedEvent]) -> list[StagedEvent]:
         """Like ``survivors``, but leave the transaction's snapshot alone."""
-        if self._lookups is None:
-            return self._survivors(connection, staged)
-        return self._lookups.read(connection, lambda own: self._survivors(own, staged), "READ UNCOMMITTED")
+        return self._look_up(connection, lambda own: self._survivors(own, staged))
+
+    def survivors_in(self, connection: Connection, staged: Staged, channels: Collection[str]) -> list[StagedEvent]:
+        """Like ``survivors_so_far``, for all events of these channels. It reads only the rows that still exist."""
+        wanted = [channel for channel in channels if channel in staged.row_ids]
+        c = self._table.c
+
+        def read(own: Connection) -> list[StagedEvent]:
+            survivors = []
+            for channel in wanted:
+                ids = staged.row_ids[channel]
+                in_range = select(c.id, c.event_id).where(c.id.between(ids[0], ids[-1]))
+                for row in own.execute(in_range.order_by(c.id).limit(len(ids))):
+                    each = staged.events.get(uuid.UUID(bytes=bytes(row.event_id)))
+                    if each is not None and each.row_id == row.id and each.row.event.channel == channel:
+                        survivors.append(each)
+            return survivors
+
+        return self._look_up(connection, read) if wanted else []
+
+    def _look_up(self, connection: Connection, read: Callable[[Connection], list[StagedEvent]]) -> list[StagedEvent]:
+        return read(connection) if self._lookups is None else self._lookups.read(connection, read, "READ UNCOMMITTED")
 
     def take(self, connection: Connection, survivors: Sequence[StagedEvent]) -> list[OutgoingEvent]:
         """Delete the rows, and return copies of the events that were still staged.

@@ -12,6 +12,7 @@ from sqlalchemy import Connection, Row, Table, bindparam
 from sqlalchemy.exc import IntegrityError, StatementError
 
 from zzol_relay.base.batches import batched, batched_by_size
+from zzol_relay.base.database.connections.foreign_session import row_locks_only
 from zzol_relay.base.database.connections.interrupted import OutOfStepError
 from zzol_relay.base.database.dialect import utc_after, utc_now
 from zzol_relay.base.database.row_status import Status
@@ -29,7 +30,7 @@ _MAX_IDS = 500
 """Maximum number of event IDs in one ``IN (...)``. A very long list would make the server scan the whole table."""
 _MAX_STATEMENT_BYTES = 512 * 1024
 """A larger statement would save little, and the server's ``max_allowed_packet`` might refuse it."""
-_STATEMENT_OVERHEAD_BYTES = 500
+_STATEMENT_OVERHEAD_BYTES = 550
 _ROW_OVERHEAD_BYTES = 300
 _BYTES_PER_ID = 36
 """These three are upper bounds on a statement's keywords and names, a row's numbers and timestamps, and an event ID."""
@@ -116,8 +117,9 @@ class OutboxWriter:
         Return False if a row violates a constraint. Nothing is inserted in that case, and the caller can find the
         offending row by inserting the rows one at a time.
         """
+        values = [self._values(row, lease) for row in rows]
         try:
-            reply = self._insert.insert_all(connection, [self._values(row, lease) for row in rows])
+            reply = self._insert.insert_all(connection, values, row_locks_only(connection))
         except IntegrityError:
             return False
         except StatementError as error:
@@ -131,7 +133,7 @@ class OutboxWriter:
 
     def _insert_alone(self, connection: Connection, row: OutgoingEvent, lease: int) -> None:
         try:
-            reply = self._insert.execute(connection, self._values(row, lease))
+            reply = self._insert.execute(connection, self._values(row, lease), row_locks_only(connection))
         except StatementError as error:
             error.hide_parameters = True
             if isinstance(error, IntegrityError):

@@ -13,6 +13,7 @@ For the relay's own connections:
 For the application's connections:
 
 - ``foreign_session`` and ``borrowed``: run the relay's statements in a session that the application owns.
+- ``unread_rows``: refuses to do that while the application is still reading a result.
 - ``binary_values``: works around drivers that escape bytes wrongly. Every statement that binds bytes must use it.
 - ``before_command``: reports each command before the driver sends it. ``statement_effects`` tells whether it commits.
 - ``pools`` and ``pool_share``: keep the relay from leaking or exhausting the pool's connections.

@@ -19,7 +19,7 @@ from sqlalchemy import AdaptedConnection, Connection
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.util import greenlet_spawn
 
-from zzol_relay.base.database.connections.borrowed import borrow_midway
+from zzol_relay.base.database.connections.borrowed import borrow
 
 Work = Callable[[Connection], None]
 """Runs statements in the open transaction before the command is sent. If it raises, the command isn't sent."""
@@ -38,7 +38,6 @@ _MYSQLCLIENT_METHODS: dict[str, str | None] = {
     "ping": "",
 }
 """mysqlclient's methods that can end a transaction, with the SQL that they stand for. None means their argument."""
-_NO_MORE_RESULTS = -1
 
 
 class CommandListener(Protocol):
@@ -75,17 +74,6 @@ class CommandHook:
         driver = self._driver()
         return None if driver is None else int(driver.thread_id())
 
-    def has_unread_reply(self) -> bool:
-        """Return whether the last command may still fail, like a procedure that has returned only its first result."""
-        driver: Any = self._driver()
-        if not self._is_mysqlclient:
-            return bool(getattr(driver._result, "has_next", False)) or would_discard_rows(driver)
-        try:
-            # Unlike more_results(), this exists in every version, and fails while rows are being streamed.
-            return bool(driver.open and driver.next_result() != _NO_MORE_RESULTS)
-        except driver.Error as error:
-            raise DBAPIError.instance(None, None, error, driver.Error) from error
-
     def send(self, command: int, sql: str | bytes) -> Any:
         """Stand in for ``_execute_command``. For an async driver, the result is awaitable."""
         # The argument of another command isn't run as SQL. For example, it may be a statement to prepare.
@@ -116,7 +104,7 @@ class CommandHook:
         # The application's Connection is in the middle of a statement, so the work gets its own. An async driver also
         # needs a second adapter, because the application's is locked for that statement.
         driver = self._driver() if self._adapt is None else self._adapt(self._driver())
-        connection = borrow_midway(driver, self._drivername, self._info)
+        connection = borrow(driver, self._drivername, self._info)
         try:
             for work in works:
                 work(connection)

@@ -9,6 +9,8 @@ from sqlalchemy import Connection, Engine, create_engine, event
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.pool import NullPool, PoolProxiedConnection
 
+from zzol_relay.base.database.sqlalchemy_private import begin_without_events
+
 
 def borrow(driver_connection: Any, drivername: str, info: dict[str, Any] | None = None) -> Connection:
     """Wrap ``driver_connection`` in a ``Connection`` that runs statements but never commits, rolls back or closes it.
@@ -16,21 +18,8 @@ def borrow(driver_connection: Any, drivername: str, info: dict[str, Any] | None 
     ``drivername`` is a URL scheme, such as ``mariadb+pymysql``. Borrowing sends nothing to the server. ``info``
     becomes ``Connection.info``, which is otherwise shared by all connections to one server version.
     """
-    return Connection(_engine(drivername), cast(PoolProxiedConnection, _Borrowed(driver_connection, info)))
-
-
-def borrow_midway(driver_connection: Any, drivername: str, info: dict[str, Any]) -> Connection:
-    """Like ``borrow``, for a transaction that another ``Connection`` has begun. The result can only run statements."""
-    return _Midway(_engine(drivername), cast(PoolProxiedConnection, _Borrowed(driver_connection, info)))
-
-
-class _Midway(Connection):
-    def begin(self) -> Any:
-        """Do nothing. The application may listen to all engines, and a listener that sends BEGIN would commit."""
-
-    def in_transaction(self) -> bool:
-        """Keep SQLAlchemy from announcing a rollback after an error."""
-        return True
+    # The application may listen to all engines, and a listener that sends BEGIN would commit the open transaction.
+    return begin_without_events(_engine(drivername), cast(PoolProxiedConnection, _Borrowed(driver_connection, info)))
 
 
 class _Borrowed:

@@ -29,6 +29,15 @@ def on_latest(connection: Connection) -> str:
     return str(info[_KEY])
 
 
+def row_locks_only(connection: Connection) -> str:
+    """Return a SQL prefix that keeps a plain INSERT from locking the whole table.
+
+    If a session has turned off its unique and foreign key checks, MariaDB treats an INSERT into an empty table as a
+    bulk load.
+    """
+    return "SET STATEMENT unique_checks = 1 FOR " if getattr(connection.dialect, "is_mariadb", False) else ""
+
+
 def in_autocommit(connection: Connection) -> bool:
     """Return whether the connection is in autocommit mode, enabled through either SQLAlchemy or the driver."""
     dbapi = connection.connection.dbapi_connection

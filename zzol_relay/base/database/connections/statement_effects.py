@@ -55,6 +55,10 @@ _WHOLE_STATEMENT = re.compile(
     ) [\s;]*""".encode(),
     _FLAGS,
 )
+_ROLLBACK_TO = re.compile(
+    rf"""{_GAP}*+ ROLLBACK \s+ (?:WORK \s+)? TO \s+ (?:SAVEPOINT \s+)? (\w+ | `\w+`) (?:{_GAP} | ;)*+""".encode(),
+    _FLAGS,
+)
 _ORDINARY = re.compile(rf"{_PREFIX} (?:SELECT|INSERT|UPDATE|DELETE|REPLACE|WITH) \b".encode(), _FLAGS)
 _MAY_SET_LEVEL = re.compile(rb"ISOLATION | AUTOCOMMIT | \b (?:CALL|EXECUTE) \b", _FLAGS)
 """A procedure or a prepared statement can set the level too."""
@@ -84,6 +88,12 @@ def effect_of(sql: str | bytes) -> Effect:
         if _MAY_COMMIT.match(text, start, end):
             return Effect.MAY_COMMIT
     return Effect.UNKNOWN
+
+
+def savepoint_to_undo(sql: str | bytes) -> str | None:
+    """Return the savepoint's name if the text is just one ``ROLLBACK TO SAVEPOINT``, with an ordinary name."""
+    found = _ROLLBACK_TO.fullmatch(sql.encode(errors="replace") if isinstance(sql, str) else sql)
+    return found[1].decode() if found else None
 
 
 def may_set_level(sql: str | bytes) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import uuid
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -13,16 +14,20 @@ from sqlalchemy.exc import IntegrityError, StatementError
 
 from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.connections.foreign_session import on_latest
+from zzol_relay.base.database.connections.foreign_session import on_latest, row_locks_only
 from zzol_relay.base.database.connections.lookups import Level
 from zzol_relay.base.database.connections.one_trip import change_in_one_trip
 from zzol_relay.base.database.dialect import utc_after, utc_now
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.events.event import Event
 from zzol_relay.outbox.ordering import OutgoingEvent
-from zzol_relay.outbox.repeated_ids import repeated_timer_id
+from zzol_relay.outbox.repeated_ids import repeated_id, repeated_timer_id
 from zzol_relay.outbox.scheduled.sql.named import NamedTimers
+from zzol_relay.outbox.sql.insert_id import keeping_insert_id
 from zzol_relay.outbox.sql.prepared import PreparedSql
+
+MIN_TIMER_ID = -(2**60)
+"""The lowest row ID that a named timer can have. Rows below it are staged events."""
 
 
 class ScheduledStore:
@@ -53,6 +58,13 @@ class ScheduledStore:
         if self._look_up(connection, self._in_outbox, {"event": event.event_id.bytes}, "READ UNCOMMITTED") is not None:
             raise repeated_timer_id(event, "was recorded or scheduled before")
 
+    def refuse_waiting_ids(self, connection: Connection, event_ids: Sequence[uuid.UUID]) -> None:
+        """Raise ``InvalidEventError`` if a waiting timer has one of the IDs, which it needs in order to fire."""
+        for event_id in event_ids:
+            row_id = self._look_up(connection, self._find, {"event": event_id.bytes}, "READ UNCOMMITTED")
+            if row_id is not None and row_id >= MIN_TIMER_ID:
+                raise repeated_id(event_id, "belongs to a waiting timer; use a new ID, or cancel() the timer first")
+
     def add(self, connection: Connection, row: OutgoingEvent, at: datetime | timedelta) -> None:
         """Schedule an event that already has its ID and timestamp.
 
@@ -60,7 +72,9 @@ class ScheduledStore:
         """
         kind, value = _at_parameter(at)
         try:
-            self._insert[kind].execute(connection, {**scheduled_values(row), "at": value})
+            with keeping_insert_id(connection):
+                values = {**scheduled_values(row), "at": value}
+                self._insert[kind].execute(connection, values, row_locks_only(connection))
         except StatementError as error:
             # Keep the payload, which is one of the parameters, out of the application's logs.
             error.hide_parameters = True
