@@ -211,10 +211,19 @@ def test_an_operator_blocks_a_user_and_lifts_the_block(producer, open_page, tmp_
     for device, size in SIZES.items():
         page.set_viewport_size(size)
         page.screenshot(path=tmp_path / f"blocks-{device}.png", full_page=True)
+    page.get_by_label("User ID", exact=True).fill("joe")
+    page.get_by_label("Channel").fill("room:ABCD")
+    page.get_by_label("Duration").select_option("10 minutes")
+    page.get_by_role("button", name="Block", exact=True).click()
+    expect(page.get_by_role("status")).to_contain_text("already has a longer block")
+    on_call.fits()
+    for device, size in SIZES.items():
+        page.set_viewport_size(size)
+        page.screenshot(path=tmp_path / f"blocks-kept-{device}.png", full_page=True)
     page.get_by_role("row").filter(has_text="joe").get_by_role("button", name="Lift").click()
     expect(page.locator("tbody tr")).to_contain_text(["when lifted"])
     page.goto(f"{on_call.url}/audit")
-    expect(page.locator("tbody .pill")).to_have_text(["unblock", "block", "block"])
+    expect(page.locator("tbody .pill")).to_have_text(["unblock", "block", "block", "block"])
 
 
 def test_a_reader_sees_no_buttons_and_is_asked_again_when_the_session_ends(engine, make_relay, open_page, monkeypatch):

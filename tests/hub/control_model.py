@@ -63,7 +63,8 @@ class Model:
             device.channels = {}
 
     def block(self, user, channel, duration):
-        self.blocks[user, channel] = duration
+        if self.blocks.get((user, channel)) != LASTING:
+            self.blocks[user, channel] = duration
         for each in [channel] if channel else CHANNELS:
             self.unsubscribe(user, each)
         if channel is None:

@@ -61,6 +61,15 @@ def test_changes_are_copied_both_ways_and_the_newer_one_wins(copier, store, redi
     assert store.due_for_copy() == []
 
 
+def test_a_block_keeps_the_later_end_until_it_is_lifted(store, sqlite_engine, make_relay):
+    soon, later = now_ms() + DAY_MS, now_ms() + 2 * DAY_MS
+    for each in (store, process_of(make_relay(sqlite_engine, start=False)).blocks.store):
+        asked = [now_ms() - 1, soon, later, soon, FOREVER, later, LIFTED, soon]
+        rows = [each.write("eve", "", ends) for ends in asked]
+        assert [row.ends for row in rows[1:]] == [soon, later, later, FOREVER, FOREVER, LIFTED, soon]
+        assert [row.at for row in rows] == sorted({row.at for row in rows})
+
+
 def test_each_side_is_refilled_after_it_has_lost_its_data(copier, store, engine, redis_client, monkeypatch):
     monkeypatch.setattr(user_table, "RECORDS_PER_PAGE", 2)
     users = ["a", "a\t'\\", "b", "c", "방" * 300]
@@ -92,7 +101,8 @@ def test_the_cleanup_keeps_a_row_while_a_copy_could_revive_its_block(relay, copi
         store.write(user, "", FOREVER)
     copier.run_once()
     backup = {key: redis_client.dump(key) for key in (BLOCKS, f"{BLOCKS}:ends")}
-    store.write("lifted", "", LIFTED)
+    for user in ("lifted", "shortened"):
+        store.write(user, "", LIFTED)
     for user in ("shortened", "ended"):
         store.write(user, "", now_ms() + 50)
     wait_until(lambda: blocked(store) == ["lasting"])

@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import json
+import threading
 import time
 
 import pytest
@@ -20,6 +22,8 @@ from zzol_relay.hub import RefusedError
 from zzol_relay.hub.blocks import change, enforced
 from zzol_relay.hub.blocks.change import FOREVER, LIFTED
 from zzol_relay.hub.control import directives
+from zzol_relay.hub.redis.announcements import Directive
+from zzol_relay.hub.sql.blocks import BlockStore
 
 NO_REDIS = {"redis_url": f"redis://{NOBODY}"}
 NO_DATABASE = f"mysql+pymysql://nobody@{NOBODY}/game"
@@ -28,6 +32,7 @@ NO_DATABASE = f"mysql+pymysql://nobody@{NOBODY}/game"
 @pytest.fixture
 async def backend(sqlite_engine, make_relay, serve, monkeypatch):
     monkeypatch.setattr(enforced, "READ_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr(enforced, "_RECHECK_TIMEOUT_SECONDS", 30)
     monkeypatch.setattr(directives, "_ROW_TIMEOUT_SECONDS", 30)
     async with contextlib.AsyncExitStack() as exits:
         yield Backend(sqlite_engine, make_relay, serve, exits)
@@ -52,6 +57,10 @@ async def serve_without_database(make_relay, serve):
 
 async def enters(served, user):
     return bool((await player(served, user)).id)
+
+
+def end_of_copy(client, user):
+    return json.loads(client.hget("zzol:{hubs}:blocks", f'["{user}",""]').partition("\t")[2])["ends"]
 
 
 async def test_a_block_outlasts_redis_and_all_hubs(backend, store, redis_client):
@@ -98,6 +107,105 @@ async def test_a_row_overrules_an_older_copy(backend, store):
     assert await enters(await backend.serve(), "eve")
 
 
+async def test_a_block_keeps_the_later_end_of_either_store(backend, store, serve_without_database, redis_client):
+    served, cut_off = await backend.serve(), await serve_without_database()
+    soon = int(time.time()) + 600
+    for user in ("in both", "lifted in Redis"):
+        await served.hub.block(user)
+    for call, user in [(cut_off.hub.block, "in Redis"), (cut_off.hub.unblock, "lifted in Redis")]:
+        with pytest.raises(SQLAlchemyError):
+            await call(user)
+    await until(lambda: not served.hub._blocks.get("lifted in Redis", ""))
+    store.write("in the database", "", FOREVER)
+
+    expected = {"in both": FOREVER, "in Redis": FOREVER, "in the database": FOREVER, "lifted in Redis": 1000 * soon}
+    for user in expected:
+        await served.hub.block(user, until=soon)
+    assert {row.user: row.ends for row in store.read_new(0).changes} == expected
+    assert {user: end_of_copy(redis_client, user) for user in expected} == expected
+
+
+async def test_a_block_without_a_row_keeps_the_later_end(backend, store, redis_client, monkeypatch):
+    def fail(*arguments):
+        raise SQLAlchemyError
+
+    served, soon = await backend.serve(), int(time.time()) + 600
+    await served.hub.block("lifted")
+    store.write("lifted", "", LIFTED)
+    store.write("only a row", "", FOREVER)
+    await until(lambda: served.hub._blocks.get("only a row", ""))
+    monkeypatch.setattr(BlockStore, "write", fail)
+    expected = {"only a copy": FOREVER, "only a row": FOREVER, "lifted": 1000 * soon}
+    for user, end in [("only a copy", None), *((user, soon) for user in expected)]:
+        with pytest.raises(SQLAlchemyError):
+            await served.hub.block(user, until=end)
+    assert {user: end_of_copy(redis_client, user) for user in expected} == expected
+
+
+async def test_a_copy_that_arrives_late_does_not_shorten_a_block(backend, store, redis_client):
+    served = await backend.serve()
+    short = store.write("eve", "", change.now_ms() + 600_000)
+    await served.hub.block("eve")
+    await served.hub._blocks.write_copy(Directive("block", user="eve"), short.ends, short)
+    assert end_of_copy(redis_client, "eve") == FOREVER
+
+
+async def test_a_row_that_arrives_late_corrects_its_copy(backend, redis_client, monkeypatch):
+    def write_after_another_ban(store, *arguments):
+        has_committed.wait(30)
+        write(store, "eve", "", FOREVER)
+        return write(store, *arguments)
+
+    served, write, has_committed = await backend.serve(), BlockStore.write, threading.Event()
+    monkeypatch.setattr(BlockStore, "write", write_after_another_ban)
+    monkeypatch.setattr(directives, "_ROW_TIMEOUT_SECONDS", 0.01)
+    blocking = asyncio.create_task(served.hub.block("eve", until=time.time() + 600))
+    await until(lambda: served.hub._blocks.get("eve", ""))
+    has_committed.set()
+    await blocking
+    assert end_of_copy(redis_client, "eve") == FOREVER
+
+
+@pytest.mark.parametrize("sender", ["a hub", "a hub that knows", "the client's hub"])
+async def test_a_user_can_be_subscribed_as_soon_as_the_unblock_has_committed(backend, store, monkeypatch, sender):
+    monkeypatch.setattr(enforced, "READ_INTERVAL_SECONDS", 600)
+    store.write("eve", "room:A", FOREVER)
+    here, there = await backend.serve(), await backend.serve()
+    eve = await player(there, "eve")
+    hub = here.hub
+    with pytest.raises(RefusedError, match="is blocked"):
+        await hub.subscribe("room:A", "eve")
+    row = store.write("eve", "room:A", LIFTED)
+    if sender == "a hub that knows":
+        hub._blocks.take([row])
+    if sender == "the client's hub":
+        await there.hub.subscribe("room:A", client=eve.id)
+    else:
+        await hub.subscribe("room:A", "eve")
+    assert "subscribe" in await eve.push()
+
+
+async def test_a_client_gets_in_as_soon_as_the_unblock_has_committed(backend, store, monkeypatch):
+    monkeypatch.setattr(enforced, "READ_INTERVAL_SECONDS", 600)
+    served = await backend.serve()
+    for channel in (None, "room:A", "room:B", "room:C"):
+        await served.hub.block("eve", channel)
+    for channel in ("", "room:A", "room:B"):
+        store.write("eve", channel, LIFTED)
+    eve = await player(served, "eve", channels=["room:A"], allow=["room"])
+    assert list(eve.subs) == ["room:A"]
+    assert [(await eve.subscribe(room)).get("code") for room in "BC"] == [None, 103]
+
+
+async def test_a_block_holds_while_the_database_does_not_answer(backend, monkeypatch):
+    served, answered = await backend.serve(), threading.Event()
+    await served.hub.block("eve")
+    monkeypatch.setattr(enforced, "_RECHECK_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr(BlockStore, "read", lambda *arguments: answered.wait(60))
+    assert await (await player(served, "eve")).closed() == 3503
+    answered.set()
+
+
 async def test_a_hub_that_has_read_neither_store_admits_nobody(serve_without_database):
     peer = await (await serve_without_database(**NO_REDIS)).open()
     refusal = await peer.ask("connect", token=TOKENS.issue("ann"))
@@ -105,15 +213,17 @@ async def test_a_hub_that_has_read_neither_store_admits_nobody(serve_without_dat
     assert await enters(await serve_without_database(), "ann")
 
 
-async def test_a_connect_needs_no_statement(backend, monkeypatch):
+async def test_a_connect_needs_no_statement_unless_it_is_refused(backend, monkeypatch):
     monkeypatch.setattr(enforced, "READ_INTERVAL_SECONDS", 600)
     served = await backend.serve()
     await served.hub.block("eve")
     statements = []
     engine = process_of(served.relay).database.engine
     event.listen(engine, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
-    assert [await enters(served, "eve"), await enters(served, "ann")] == [False, True]
+    assert await enters(served, "ann")
     assert not [each for each in statements if "relay_block" in each]
+    assert not await enters(served, "eve")
+    assert len([each for each in statements if "relay_block" in each]) == 1
 
 
 async def test_the_limit_counts_only_active_blocks(backend, monkeypatch):

@@ -1,7 +1,7 @@
 """``relay.block`` and ``relay.unblock`` belong to the caller's transaction."""
 
 import uuid
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 from sqlalchemy import Engine, event, text
@@ -13,6 +13,7 @@ from tests.support.directives import player
 from tests.support.outbox import column, execute
 from tests.support.waiting import until
 from zzol_relay import ConfigurationError, RecordingError, UnknownStreamError
+from zzol_relay.app.internals import process_of
 from zzol_relay.hub import RefusedError
 from zzol_relay.hub.blocks import change, enforced
 
@@ -61,6 +62,29 @@ def test_a_rollback_undoes_a_block_and_a_refusal_leaves_the_session_usable(engin
     assert column(engine, BLOCKED) == [str(uuid.UUID(int=0)).encode(), b"42"]
     with engine.begin() as connection, pytest.raises(RecordingError):
         producer.block(connection, "eve")
+
+
+@ON_ONE_DATABASE
+def test_to_shorten_a_block_lift_it_in_the_same_transaction(engine, relay_tables, producer):
+    soon = datetime.now(UTC).replace(microsecond=0) + timedelta(hours=1)
+    with producer.begin(engine) as connection:
+        producer.block(connection, "kept")
+        producer.block(connection, "shortened")
+    with producer.begin(engine) as connection:
+        producer.block(connection, "kept", until=soon)
+        producer.unblock(connection, "shortened")
+        producer.block(connection, "shortened", until=soon)
+    blocks = process_of(producer).tools.blocks.page()[1]
+    assert {each.user: each.until for each in blocks} == {"kept": None, "shortened": soon}
+
+
+def test_an_end_in_the_year_9999_means_never():
+    east, west = timezone(timedelta(hours=14)), timezone(timedelta(hours=-12))
+    ends = [datetime(9999, 12, 31, tzinfo=UTC), datetime(9999, 1, 1, tzinfo=east), datetime.max.replace(tzinfo=west)]
+    assert {change.checked_end(each) for each in [*ends, 253_402_300_799]} == {change.FOREVER}
+    assert change.checked_end(datetime(3000, 1, 1, tzinfo=UTC)) == 32_503_680_000_000
+    with pytest.raises(ValueError, match="not milliseconds"):
+        change.checked_end(change.now_ms() + 600_000)
 
 
 @ON_ONE_DATABASE

@@ -166,6 +166,7 @@ async def test_a_block_of_one_channel_closes_every_way_in(backend):
     assert [(await ann.ask(command, channel="room:A"))["code"] for command in ("subscribe", "history")] == [103, 103]
     with pytest.raises(RefusedError, match="unblock"):
         await served.hub.subscribe("room:A", "ann")
+    await served.hub.unblock("ann", "room:A")
     await served.hub.block("ann", "room:A", until=time.time() + 0.5)
     await until(lambda: not knows(served, "ann", "room:A"))
     assert "epoch" in await ann.subscribe("A")

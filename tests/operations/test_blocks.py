@@ -52,6 +52,25 @@ def test_on_the_command_line(relay_tables, producer, child_env):
     ]
 
 
+def test_operators_are_told_when_a_longer_block_stays(relay_tables, producer, child_env, admin):
+    def add(*arguments):
+        result = run_cli("blocks", "add", *arguments, **{f"ZZOL_{name}": url for name, url in child_env.items()})
+        assert result.code == 0
+        return result.out
+
+    def add_in_dashboard(duration):
+        return admin.get(admin.post("/blocks/add", {"user": "a&b", "duration": duration}).place).text
+
+    assert add("a&b", "--for", "2h") == "blocked\n"
+    assert re.match(r"already blocked until 2\S+Z.*lift it first", add("a&b", "--for", "10m"))
+    page = add_in_dashboard("1 hour")
+    assert "already has a longer block" in page
+    assert "<strong>a&amp;b</strong>" in page
+    assert "The user is blocked." in add_in_dashboard("Until lifted")
+    assert "already blocked permanently" in add("a&b", "--for", "10m")
+    assert [each.affected for each in process_of(producer).tools.audit.page()][::-1] == [1, 0, 0, 1, 0]
+
+
 def test_in_the_dashboard(relay_tables, producer, admin, visit):
     user = '<b>"eve"\n'
     assert admin.post("/blocks/add", {"user": user, "channel": "room:A", "duration": "1 day"}).status == 303

@@ -59,10 +59,14 @@ def add(
     ] = None,
     by: Actor = None,
 ) -> None:
-    """Block a user, replacing any earlier block for the same channel. Hubs remove the user within about a second."""
+    """Block a user. Hubs remove the user within about a second. A longer block for the same channel stays."""
     with _blocks(context) as blocks:
-        blocks.add(user, channel, None if duration is None else time.time() + duration, actor=by)
-    print("blocked")
+        longer = blocks.add(user, channel, None if duration is None else time.time() + duration, actor=by)
+    if longer is None:
+        print("blocked")
+    else:
+        end = f"until {_utc(longer.until)}" if longer.until else "permanently"
+        print(f"already blocked {end}, and that longer block stays; to shorten it, lift it first")
 
 
 @app.command("lift")

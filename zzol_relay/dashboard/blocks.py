@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime
+from urllib.parse import urlencode
 
 import orjson
 from starlette.exceptions import HTTPException
@@ -54,9 +55,11 @@ class _BlockPages:
             raise HTTPException(400, "Choose how long the block lasts.")
         until = None if duration == _UNTIL_LIFTED else time.time() + _DURATIONS[duration]
         add = self._site.parts.blocks.add
+        user = form.get("user")
         with _explaining_refusals():
-            await self._site.fetch(add, form.get("user"), form.get("channel") or None, until, actor=_actor(viewer))
-        return RedirectResponse(f"{root(request)}/blocks?done=add", 303)
+            longer = await self._site.fetch(add, user, form.get("channel") or None, until, actor=_actor(viewer))
+        query = {"done": "add"} if longer is None else {"done": "kept", "user": user}
+        return RedirectResponse(f"{root(request)}/blocks?{urlencode(query)}", 303)
 
     async def lift(self, request: Request, viewer: Viewer, form: Form) -> Response:
         lift = self._site.parts.blocks.lift

@@ -854,6 +854,8 @@ class Hub:
         The user's clients first receive the events committed before this call. Like ``Hub.disconnect``, it waits for
         every hub. The block also cancels any ``Hub.subscribe`` call for this user in the blocked channels.
 
+        If the user already has a longer block for the same channel, it stays. To shorten a block, lift it first.
+
         Args:
             user: The user to block.
             channel: Block the user only in this channel. By default, the user cannot connect to any server.

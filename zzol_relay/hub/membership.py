@@ -112,6 +112,8 @@ class Membership:
     async def _enter(self, member: Member, request: Request, send_reply: Callable[[Reply], None]) -> None:
         subscribe = self._callbacks.subscribe
         await self._wait_for_turn(member)
+        await self.blocks.recheck(member.user, member.channel)
+        await self.blocks.recheck(member.user, "")
         self.check_not_barred(member)
         self._check_space(member)
         # Only a callback that is marked with ``DecidesAlone`` can lack a rule.

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 from zzol_relay.base.config.parsing.times import Moment
 from zzol_relay.dead_letters.api import process_user
-from zzol_relay.hub.blocks.change import FOREVER, LIFTED, Change, checked_end, checked_key
+from zzol_relay.hub.blocks.change import FOREVER, Change, checked_end, checked_key
 from zzol_relay.hub.sql.blocks import BlockStore
 
 
@@ -35,13 +35,18 @@ class Blocks:
         total, changes = self._store.page(user, first, count)
         return total, [_block(change) for change in changes]
 
-    def add(self, user: str, channel: str | None, until: Moment | None, *, actor: str | None = None) -> None:
-        """Block a user. Raises ``ValueError`` for an invalid argument, and ``RefusedError`` at the limit."""
+    def add(self, user: str, channel: str | None, until: Moment | None, *, actor: str | None = None) -> Block | None:
+        """Block a user. If a longer block is active, it stays, and is returned.
+
+        Raises ``ValueError`` for an invalid argument, and ``RefusedError`` at the limit.
+        """
         key = checked_key(user, channel)
         stream = (channel or "").partition(":")[0]
         if stream and (known := self._streams()) and stream not in known:
             raise ValueError(f"no process has a stream {stream!r}; there are {', '.join(known)}")
-        self._store.write_as(actor or process_user(), *key, checked_end(until))
+        ends = checked_end(until)
+        stored = self._store.block_as(actor or process_user(), *key, ends)
+        return _block(stored) if stored.ends > ends else None
 
     def lift(self, user: str, channel: str | None, *, actor: str | None = None, since: datetime | None = None) -> bool:
         """Lift a block, and return whether the database had it. Raises ``ValueError`` for an invalid argument.
@@ -49,7 +54,7 @@ class Blocks:
         Pass the ``since`` of the block that you mean to get ``BlockReplacedError`` instead of lifting a newer one.
         """
         seen = None if since is None else round(since.timestamp() * 1e6)
-        return self._store.write_as(actor or process_user(), *checked_key(user, channel), LIFTED, seen=seen)
+        return self._store.unblock_as(actor or process_user(), *checked_key(user, channel), seen=seen)
 
 
 def _block(change: Change) -> Block:

@@ -20,8 +20,10 @@ FOREVER = 253_402_214_400_000
 """The end of a block without ``until``: the last day that a DATETIME column can hold."""
 DAY_MS = 24 * 3600 * 1000
 COPY_LIFETIME_MS = 30 * DAY_MS
-_MAX_UNIX_TIME = 9_999_999_999
-"""The year 2286. A larger number is most likely in milliseconds."""
+_YEAR_9999 = 253_370_678_400
+"""The Unix time from which an end means "never". It is a day early, to cover every time zone."""
+_MAX_UNIX_TIME = 253_402_387_200
+"""A day after the year 9999. A larger number is most likely in milliseconds."""
 
 
 class Change(NamedTuple):
@@ -92,7 +94,7 @@ def checked_end(until: Moment | None) -> int:
         return FOREVER
     moment = to_timestamp("until", until)
     check_future(moment)
-    return int(moment * 1000)
+    return FOREVER if moment >= _YEAR_9999 else int(moment * 1000)
 
 
 def check_future(moment: float) -> None:

@@ -11,9 +11,9 @@ from zzol_relay.base.background.tasks import wait_for_event
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.batches import batched
 from zzol_relay.base.log import get_logger
-from zzol_relay.hub.blocks.change import Change, end_of_copy, now_ms, too_many_blocks
+from zzol_relay.hub.blocks.change import LIFTED, Change, end_of_copy, now_ms, too_many_blocks
 from zzol_relay.hub.redis.announcements import Directive
-from zzol_relay.hub.redis.block_copies import change_of, write_copy
+from zzol_relay.hub.redis.block_copies import change_of, copy_row, write_copy
 from zzol_relay.hub.redis.registry import HubRegistry
 from zzol_relay.hub.sql.blocks import BlockStore
 
@@ -22,6 +22,7 @@ _log = get_logger("zzol_relay.hub")
 READ_INTERVAL_SECONDS = 1.0
 _STARTUP_TIMEOUT_SECONDS = 2.0
 """How long a starting hub waits for the rows. If they take longer, clients retry until the read has ended."""
+_RECHECK_TIMEOUT_SECONDS = 1.0
 _ACCESS_RETRY_SECONDS = 30.0
 """How long to wait after a missing grant. Each denied statement makes the relay reopen its connections."""
 _PURGE_INTERVAL_SECONDS = 600.0
@@ -30,7 +31,10 @@ _ROWS_PER_TURN = 500
 
 
 class EnforcedBlocks:
-    """Answers whether a user is blocked, without I/O. Only ``write_row`` and ``write_copy`` may run on another loop."""
+    """Answers whether a user is blocked, without I/O.
+
+    Only ``prepare_subscribe``, ``write_row`` and ``write_copy`` may run on another loop.
+    """
 
     def __init__(self, store: BlockStore, registry: HubRegistry) -> None:
         self.on_block: Callable[[str, str], None] = lambda user, channel: None
@@ -45,6 +49,8 @@ class EnforcedBlocks:
         self._first_expiry = math.inf
         self._reader = ThreadPool("blocks")
         self._writers = ThreadPool("blocks", 2)
+        # One thread of its own, so that blocked users who keep trying use one connection, and delay no other work.
+        self._recheckers = ThreadPool("blocks")
         self.reset()
 
     @property
@@ -134,11 +140,50 @@ class EnforcedBlocks:
         self._rows = {key: row for key, row in self._rows.items() if _expiry(row) > now}
         self._first_expiry = min(map(_expiry, self._rows.values()), default=math.inf)
 
+    # Unblocks that have only just committed
+
+    async def recheck(self, user: str, channel: str) -> None:
+        """Read the row if the user seems to be blocked. Call this before refusing a client, which wouldn't retry."""
+        if self.get(user, channel) and (row := await self._read_row(user, channel)):
+            self.take([row])
+
+    async def prepare_subscribe(self, user: str, channel: str) -> bool:
+        """Return whether the user may be subscribed.
+
+        If only the database has the user's unblock so far, announce it, or other hubs would drop the subscribe.
+        """
+        row = self._rows.get((user, channel))
+        if self.get(user, channel):
+            row = await self._read_row(user, channel) or row
+        if row is None:
+            return not self.get(user, channel)
+        copy = self._copies.record(user, channel)
+        if row.ends == LIFTED and (copy is None or copy.at < row.at):
+            await self._registry.run_at_main(copy_row(self._registry.prefix, row))
+        return not self._newest(row).is_active
+
+    async def _read_row(self, user: str, channel: str) -> Change | None:
+        """Return None if there is no row or the database doesn't answer, so that the blocks in memory decide."""
+        if time.monotonic() < self._retry_at:
+            return None
+        try:
+            async with asyncio.timeout(_RECHECK_TIMEOUT_SECONDS):
+                return await self._recheckers.run(self._store.read, user, channel)
+        except Exception as error:
+            # ``follow`` reports outages.
+            if self._is_lack_of_access(error):
+                self._retry_at = time.monotonic() + _ACCESS_RETRY_SECONDS
+            return None
+
     # Writing
 
     async def write_row(self, user: str, channel: str, ends: int) -> Change | None:
         """Store a change in the database. Return None if the table or a grant is missing, as after an upgrade."""
+        copy = self._copies.record(user, channel)
         try:
+            if ends != LIFTED and copy is not None and copy.at > self._row_time(user, channel):
+                # The row decides when the block ends, so it needs any change that only Redis has received.
+                await self._writers.run(self._store.merge, [change_of((user, channel), copy)])
             return await self._writers.run(self._store.write, user, channel, ends)
         except Exception as error:
             if not self._is_lack_of_access(error):
@@ -148,7 +193,8 @@ class EnforcedBlocks:
     async def write_copy(self, directive: Directive, ends: int, row: Change | None) -> None:
         """Store a change in Redis, and announce it. ``row`` is None if the database doesn't have the change."""
         change = row or self._change_without_row(directive.user, directive.channel, ends)
-        command = write_copy(self._registry.prefix, change, directive, has_row=row is not None)
+        known_at = row.at if row else self._row_time(directive.user, directive.channel)
+        command = write_copy(self._registry.prefix, change, directive, known_at=known_at, has_row=row is not None)
         (stored,) = await self._registry.run_at_main(command)
         if not stored:
             raise too_many_blocks()
@@ -158,7 +204,13 @@ class EnforcedBlocks:
         if known := self._rows.get((user, channel)):
             # The database's clock may be ahead of ours.
             at = max(at, known.at + 1)
+            if ends != LIFTED:
+                ends = max(ends, self._newest(known).ends)
         return Change(user, channel, ends, at, kept_until=end_of_copy(ends))
+
+    def _row_time(self, user: str, channel: str) -> int:
+        row = self._rows.get((user, channel))
+        return 0 if row is None else row.at
 
     def _is_lack_of_access(self, error: Exception) -> bool:
         """Return whether the table or a grant is missing, and log that the first time."""

@@ -163,8 +163,7 @@ class Directives:
             raise RefusedError('permission denied: the stream has subscribe = "nobody"')
         if user and rules.owner(directive.channel) not in (None, user):
             raise RefusedError("permission denied: this is the personal channel of another user")
-        if self._blocks.get(user, directive.channel):
-            raise RefusedError("permission denied: the user is blocked in this channel; unblock the user first")
+        await self._check_not_blocked(directive)
         info = as_json(options.info)
         data = as_json(options.data)
         if len(info) > _MAX_INFO_BYTES or len(data) > self._limits.max_data:
@@ -191,6 +190,14 @@ class Directives:
         until = min(time.time() + _DAY_SECONDS, options.expires or math.inf)
         store = functools.partial(self._subscription_table.put, value=msgspec.json.encode(kept), until=until)
         await self._send(directive, store if user else self._registry.announce)
+
+    async def _check_not_blocked(self, directive: Directive) -> None:
+        client = self._clients.get(directive.client)
+        user = directive.user or (client.user if client else "")
+        is_allowed = await self._blocks.prepare_subscribe(user, directive.channel)
+        # A call that names only a client has the same result on every hub, although just one of them knows the user.
+        if not is_allowed and directive.user:
+            raise RefusedError("permission denied: the user is blocked in this channel; unblock the user first")
 
     async def unsubscribe(self, name: str, user: User | None, client: str | None) -> None:
         directive = self._directive("unsubscribe", user, client, name)
@@ -244,10 +251,16 @@ class Directives:
                 await asyncio.wait((writing,))
                 if writing.exception() is None:
                     self._take_row(writing.result())
+                    await self._correct_copy(directive, ends, sent=row, stored=writing.result())
                 raise
-            await writing
+            await self._correct_copy(directive, ends, sent=row, stored=await writing)
         finally:
             writing.cancel()
+
+    async def _correct_copy(self, directive: Directive, ends: int, sent: Change | None, stored: Change | None) -> None:
+        """If the row came too late for the copy, and has kept a longer block, don't let that copy replace it."""
+        if sent is None and stored is not None and stored.ends > ends:
+            await self._blocks.write_copy(directive, stored.ends, stored)
 
     async def _send_change(self, directive: Directive, ends: int, row: Change | None) -> None:
         async def block(directive: Directive) -> None:

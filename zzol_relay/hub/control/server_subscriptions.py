@@ -118,15 +118,28 @@ class ServerSubscriptions:
     def connect(
         self, client: Client, grant: Grant, request: Request, send_reply: Callable[[Reply], None]
     ) -> ConnectContinuation | None:
-        """Admit a client, and return a continuation if it has channels to join first.
+        """Admit a client, and return a continuation if it has channels to join first, or seems to be blocked.
 
         ``send_reply`` is called with the fields to add to the ``connect`` reply.
         """
         if not self._membership.blocks.are_known:
             raise try_again("the hub has not read the blocks yet, from either the database or Redis; try again")
         if self._membership.blocks.get(grant.user, ""):
+            return functools.partial(self._admit_if_unblocked, client, grant, request, send_reply)
+        return self._admit(client, grant, request, send_reply)
+
+    async def _admit_if_unblocked(
+        self, client: Client, grant: Grant, request: Request, send_reply: Callable[[Reply], None]
+    ) -> None:
+        await self._membership.blocks.recheck(grant.user, "")
+        if self._membership.blocks.get(grant.user, ""):
             client.close(CloseCode.FORCE_DISCONNECT, "blocked")
-            return None
+        elif not client.closed and (continuation := self._admit(client, grant, request, send_reply)):
+            await continuation()
+
+    def _admit(
+        self, client: Client, grant: Grant, request: Request, send_reply: Callable[[Reply], None]
+    ) -> ConnectContinuation | None:
         client.grant = grant
         self.by_user.setdefault(client.user, {})[client] = None
         wanted = self._wanted(client, request)

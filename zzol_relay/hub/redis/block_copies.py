@@ -47,15 +47,28 @@ def change_of(key: Key, record: Record) -> Change:
     return Change(user=key[0], channel=key[1], ends=max(ends, LIFTED), at=record.at, kept_until=expires)
 
 
-def write_copy(prefix: str, new: Change, directive: Directive, *, has_row: bool) -> Command:
+def write_copy(prefix: str, new: Change, directive: Directive, *, known_at: int, has_row: bool) -> Command:
     """Build the command that stores a change that was made just now, and announces the directive.
+
+    ``known_at`` is the time of the last change that ``new`` takes into account. A block doesn't shorten a newer one.
 
     The database has checked the limit for a change with a row. Otherwise, Redis replies with 0 if its table is full.
     """
     arguments = _arguments(new, _record(new), directive)
+    if new.ends != LIFTED:
+        arguments += (b"", known_at)
     if has_row:
         return table_script(prefix, TABLE, _capacity(), "evict", *arguments)
     return table_script(prefix, TABLE, change.MAX_BLOCKS, "refuse", *arguments)
+
+
+def copy_row(prefix: str, row: Change) -> Command:
+    """Build the command that stores and announces a row's copy if Redis lacks it, or renews an old copy."""
+    record = _record(row)
+    action = "block" if record.value else "unblock"
+    directive = Directive(action, id=secrets.token_hex(8), user=row.user, channel=row.channel)
+    renew_before = min(record.ends, now_ms() + _FRESH_MS) if record.value else 0
+    return table_script(prefix, TABLE, _capacity(), "evict", *_arguments(row, record, directive), renew_before)
 
 
 class BlockCopies:
@@ -73,14 +86,7 @@ class BlockCopies:
 
     def write(self, changes: Sequence[Change]) -> list[Change]:
         """Store and announce the changes that Redis lacks, and renew old copies. Return the copies that Redis holds."""
-        commands = []
-        for each in changes:
-            record = _record(each)
-            action = "block" if record.value else "unblock"
-            directive = Directive(action, id=secrets.token_hex(8), user=each.user, channel=each.channel)
-            renew_before = min(record.ends, now_ms() + _FRESH_MS) if record.value else 0
-            arguments = (*_arguments(each, record, directive), renew_before)
-            commands.append(table_script(self._prefix, TABLE, _capacity(), "evict", *arguments))
+        commands = [copy_row(self._prefix, each) for each in changes]
         return self._changes(self._run(*commands))
 
     def restore(self, changes: Sequence[Change]) -> None:

@@ -13,6 +13,8 @@
 --           and optionally 9 the time of the change, if it was made elsewhere. The change still replaces any record,
 --           unless there is also 10. Then it is a copy, which leaves a newer record alone, and replaces a record of
 --           the same change only if that expires before this time.
+--           Only a block has 11, with an empty 10: the time of the last change that its writer knew. If the table has
+--           a newer block that ends later, the change takes that end (see block_copies.py for the values).
 --
 -- A record is "<expiry in ms> <change time in microseconds> <key>\t<value>". An empty value is a tombstone.
 -- 'restore' returns 1. The other modes return the record that won, or 0 if the table is full and refused the change.
@@ -29,6 +31,10 @@ local now = math.floor(micros / 1000)
 local function parse(record)
   local ends, at, key = string.match(record, '^(%d+) (%d+) ([^\t]*)')
   return tonumber(ends), tonumber(at), key
+end
+
+local function end_of_block(value, expiry)
+  return value == '' and 0 or tonumber(string.match(value, '"ends":(%d+)')) or expiry
 end
 
 local function drop(record)
@@ -84,8 +90,13 @@ local old, before = redis.call('HGET', hash, key), redis.call('HGET', hash, '') 
 micros = tonumber(ARGV[9]) or micros
 if old then
   local old_ends, old_at = parse(old)
-  if ARGV[10] and (old_at > micros or (old_at == micros and old_ends >= tonumber(ARGV[10]))) then
+  local renew_before, known_at = tonumber(ARGV[10] or ''), tonumber(ARGV[11] or '')
+  if renew_before and (old_at > micros or (old_at == micros and old_ends >= renew_before)) then
     return old
+  end
+  local old_value = string.match(old, '\t(.*)')
+  if known_at and old_at > known_at and end_of_block(old_value, old_ends) > end_of_block(value, ends) then
+    value, ends = old_value, math.max(ends, old_ends)
   end
   micros = math.max(micros, old_at + 1)
   -- Keep a tombstone at least as long as the record it replaces, so that no hub can restore that record.

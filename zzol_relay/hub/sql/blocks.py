@@ -100,25 +100,34 @@ class BlockStore:
         self._room -= 1
 
     def write(self, user: str, channel: str, ends: int) -> Change:
-        """Write a change, and return it as it was stored."""
+        """Write a change, and return it as it was stored, which may be with the later end of an active block."""
+        return self._db.run("blocks", lambda connection: self._write_and_read(connection, user, channel, ends))
+
+    def _write_and_read(self, connection: Connection, user: str, channel: str, ends: int) -> Change:
+        self.write_in(connection, user, channel, ends)
+        return _change(connection.execute(self._select([_row_id(user, channel)])).one())
+
+    def block_as(self, actor: str, user: str, channel: str, ends: int) -> Change:
+        """Write an operator's block with its audit entry, and return the block as it was stored."""
+        detail = _audit_detail(user, channel)
+        if ends != change.FOREVER:
+            detail["until"] = f"{_datetime(1000 * ends):%Y-%m-%d %H:%M:%S} UTC"
 
         def work(connection: Connection) -> Change:
-            self.write_in(connection, user, channel, ends)
-            return _change(connection.execute(self._select([_row_id(user, channel)])).one())
+            stored = self._write_and_read(connection, user, channel, ends)
+            affected = int(stored.ends == ends)
+            write_audit(connection, self._db.tables, actor=actor, action="block", affected=affected, detail=detail)
+            return stored
 
         return self._db.run("blocks", work)
 
-    def write_as(self, actor: str, user: str, channel: str, ends: int, *, seen: int | None = None) -> bool:
-        """Write an operator's change with its audit entry. Return whether the user was blocked before.
+    def unblock_as(self, actor: str, user: str, channel: str, *, seen: int | None = None) -> bool:
+        """Write an operator's unblock with its audit entry. Return whether the user was blocked before.
 
         ``seen`` is the ``at`` of the block that the operator means. If that block has ended, nothing is written. If
         another one has replaced it, this raises ``BlockReplacedError``.
         """
-        detail: dict[str, Any] = {"user": user}
-        if channel:
-            detail["channel"] = channel
-        if ends not in (LIFTED, change.FOREVER):
-            detail["until"] = f"{_datetime(1000 * ends):%Y-%m-%d %H:%M:%S} UTC"
+        detail = _audit_detail(user, channel)
 
         def work(connection: Connection) -> bool:
             current = self._select([_row_id(user, channel)])
@@ -129,14 +138,19 @@ class BlockStore:
                     return False
                 if _change(before).at != seen:
                     raise BlockReplacedError
-            self.write_in(connection, user, channel, ends)
-            action, affected = ("unblock", int(was_blocked)) if ends == LIFTED else ("block", 1)
-            write_audit(connection, self._db.tables, actor=actor, action=action, affected=affected, detail=detail)
+            self.write_in(connection, user, channel, LIFTED)
+            affected = int(was_blocked)
+            write_audit(connection, self._db.tables, actor=actor, action="unblock", affected=affected, detail=detail)
             return was_blocked
 
         return self._db.run("blocks", work)
 
     # Reading
+
+    def read(self, user: str, channel: str) -> Change | None:
+        """Return the latest change for this user and channel, if there is one."""
+        rows = self._db.read("blocks", self._select([_row_id(user, channel)]))
+        return _change(rows[0]) if rows else None
 
     def count(self) -> int:
         """Return the number of active blocks, or 0 if the table or its grant is missing, which ``check`` reports."""
@@ -231,16 +245,20 @@ class BlockStore:
 def _upsert(
     connection: Connection, t: Table, row_id: bytes, user: bytes, channel: bytes, ends_at: Any, kept_until: datetime
 ) -> None:
-    """Write a change. It is always newer than the one it replaces, even if that one came from a faster clock."""
+    """Write a change. It is always newer than the one it replaces, even if that one came from a faster clock.
+
+    A block keeps the later end. An unblock always applies, because the comparison with its NULL isn't true.
+    """
     table = connection.dialect.identifier_preparer.format_table(t)
     bytes_safe(connection).exec_driver_sql(
         f"{on_latest(connection)}INSERT INTO {table}"  # noqa: S608
         " (id, user_id, channel, ends_at, kept_until, changed_at, copy_due_at)"
         " VALUES (%s, %s, %s, %s, %s, UTC_TIMESTAMP(6), UTC_TIMESTAMP(6))"
-        " ON DUPLICATE KEY UPDATE ends_at = %s, kept_until = GREATEST(kept_until, CAST(%s AS DATETIME(6))),"
+        " ON DUPLICATE KEY UPDATE ends_at = IF(ends_at > CAST(%s AS DATETIME(6)), ends_at, CAST(%s AS DATETIME(6))),"
+        " kept_until = GREATEST(kept_until, CAST(%s AS DATETIME(6))),"
         " changed_at = GREATEST(changed_at + INTERVAL 1 MICROSECOND, UTC_TIMESTAMP(6)),"
         " copy_due_at = UTC_TIMESTAMP(6), revision = NULL",
-        (row_id, user, channel, ends_at, kept_until, ends_at, kept_until),
+        (row_id, user, channel, ends_at, kept_until, ends_at, ends_at, kept_until),
     )
 
 
@@ -252,6 +270,8 @@ def _upsert_on_sqlite(
     first = {"id": row_id, "user_id": user, "channel": channel, "changed_at": _EPOCH, "kept_until": kept_until}
     connection.execute(_insert_missing(t).values(first))
     row = connection.execute(select(t).where(t.c.id == row_id)).one()
+    if ends_at is not None and row.ends_at is not None:
+        ends_at = max(ends_at, row.ends_at)
     values = {
         "ends_at": ends_at,
         "kept_until": max(row.kept_until, kept_until),
@@ -260,6 +280,10 @@ def _upsert_on_sqlite(
         "revision": None,
     }
     connection.execute(update(t).where(t.c.id == row_id).values(values))
+
+
+def _audit_detail(user: str, channel: str) -> dict[str, Any]:
+    return {"user": user, "channel": channel} if channel else {"user": user}
 
 
 def _merged(row: Row[Any], copy: Change) -> dict[str, Any]:
