@@ -18,6 +18,8 @@ from zzol_relay.hub.wire.codes import CloseCode, UnsubscribeCode
 
 _CLIENTS_PER_ITERATION = 32
 """Yield to the event loop after this many clients. A command takes several iterations, and each batch delays it."""
+_TRIM_INTERVAL_SECONDS = 2.0
+"""How often rooms drop what Redis has trimmed. Clients that reconnect within this time share rows from the outbox."""
 
 
 class Maintenance:
@@ -42,6 +44,7 @@ class Maintenance:
         self._pong_may_be_lost = pong_may_be_lost
         self._pong_may_still_come = pong_may_still_come
         self._checked_at = time.monotonic()
+        self._trimmed_at = time.monotonic()
 
     async def check(self) -> None:
         started_at = time.monotonic()
@@ -61,6 +64,9 @@ class Maintenance:
                 _check_tokens(client, expiry_cutoff)
             await asyncio.sleep(0)
         await self._rooms.remove_unused(started_at)
+        if started_at - self._trimmed_at >= _TRIM_INTERVAL_SECONDS:
+            self._trimmed_at = started_at
+            await self._rooms.forget_trimmed()
 
     async def record_quiet_rooms(self) -> None:
         """Record in Redis the shard position up to which each quiet room has had no new entries.

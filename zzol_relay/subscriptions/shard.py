@@ -269,6 +269,12 @@ class LiveShard:
         """
         return self.check.last
 
+    def has_trimmed(self, entry_id: str) -> bool:
+        """Return whether the latest check found the shard trimmed up to and including this entry."""
+        if self.check.first:
+            return entry_order(entry_id) < entry_order(self.check.first)
+        return entry_order(entry_id) <= entry_order(self.check.last)
+
     @property
     def gap_check_after(self) -> float:
         """How many seconds unread entries are safe from trimming, after a read that reached the end of the shard."""

@@ -519,6 +519,12 @@ def is_behind(subscription: Subscription) -> bool:
     return subscription._is_behind()
 
 
+def is_trimmed(subscription: Subscription, key: str, entry_id: str) -> bool:
+    """Return whether an entry was gone at the shard's latest check. If the shard isn't open, assume so."""
+    shard = subscription._open.get(key)
+    return shard is None or shard.has_trimmed(entry_id)
+
+
 def _checked(listener: Listener) -> Listener:
     refuse_async(listener=listener)
     return listener

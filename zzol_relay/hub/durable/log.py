@@ -91,7 +91,14 @@ class RoomLog:
         """Render an entry as a durable publication. The result's ``data`` is empty if the event isn't recoverable."""
         made = self._render(entry)
         return made and replace(
-            made, id=f"{sequence}-0", sequence=sequence, latest=None, former="", repeat=False, durable=True
+            made,
+            id=f"{sequence}-0",
+            sequence=sequence,
+            latest=None,
+            former="",
+            repeat=False,
+            durable=True,
+            read_from=entry.id,
         )
 
     def append(self, publications: Sequence[Publication], head: int) -> None:
@@ -225,7 +232,8 @@ class RoomLog:
         return found
 
     def _render_row(self, row: LogRow) -> Publication | None:
-        return self.render(Entry(row.entry_id, row.fields), row.sequence) if row.fields else None
+        made = self.render(Entry(row.entry_id, row.fields), row.sequence) if row.fields else None
+        return made and replace(made, read_from="0-0")
 
     def _truncated(self, page: LogPage) -> LogPage:
         """Truncate a page to ``max_size`` bytes, keeping at least one event."""

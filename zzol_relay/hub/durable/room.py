@@ -138,6 +138,8 @@ class DurableRoom(Room):
     def _forget_entry_ids(self) -> None:
         self._direct_until.clear()
         self._no_direct_after = ""
+        # Without valid IDs, we couldn't tell when the buffered events are trimmed, and perhaps erased.
+        self.log.skip_to(self.log.head)
 
     # Joining
 

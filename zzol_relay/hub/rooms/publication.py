@@ -69,6 +69,8 @@ class Publication(msgspec.Struct, gc=False):
     repeat: bool = False
     durable: bool = False
     """Whether the offset is the sequence number, rather than being derived from the entry ID."""
+    read_from: str = "0-0"
+    """For a durable publication, the ID of the entry that it came from, or "0-0" if it came from the outbox."""
     exact: bytes | None = None
     """The payload for Protobuf clients if it differs from ``data``: binary data, or JSON with line breaks."""
     info: Reply | None = None
@@ -85,6 +87,10 @@ class Publication(msgspec.Struct, gc=False):
     @property
     def offset(self) -> int:
         return (self.sequence or 0) if self.durable else offset_of(self.id)
+
+    @property
+    def entry_id(self) -> str:
+        return self.read_from if self.durable else self.id
 
     @property
     def size(self) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections import OrderedDict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.hub.limits import Limits
@@ -68,6 +68,11 @@ class ReplayBuffer:
         while self.publications:
             self._drop_oldest()
         self.start = start
+
+    def drop_trimmed(self, is_trimmed: Callable[[str], bool]) -> None:
+        """Drop the oldest publications for as long as ``is_trimmed`` is true of their entry IDs."""
+        while self.publications and is_trimmed(self.publications[0].entry_id):
+            self._drop_oldest()
 
     def _grow(self, added: Sequence[Publication]) -> None:
         if not added:

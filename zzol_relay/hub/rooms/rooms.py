@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Collection, Iterator, Sequence, Set
 from contextlib import asynccontextmanager, suppress
 
 from zzol_relay.base.background.tasks import TaskSet, end_tasks, start_task
+from zzol_relay.base.batches import batched
 from zzol_relay.base.errors import BrokerError, InvalidEventError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.events.event import validate_channel
@@ -38,6 +39,7 @@ _log = get_logger("zzol_relay.hub")
 
 _SHARD_OPEN_TIMEOUT_SECONDS = 1.0
 """How long a client of a durable stream waits for Redis before joining without it."""
+_ROOMS_PER_ITERATION = 500
 _LARGE_READ_ENTRIES = 100
 """After reading at least this many entries, flush them to the clients immediately.
 
@@ -217,6 +219,16 @@ class Rooms:
             await self.scheduler.take(room.channel)
         for shard in self._shards.values():
             shard.close_if_unused()
+
+    async def forget_trimmed(self) -> None:
+        """Keep only the publications in memory that Redis still has, so that we stop serving erased events.
+
+        That includes none from the outbox, because nothing would tell us that an old row has been overwritten.
+        """
+        for rooms in batched(tuple(self._rooms.values()), _ROOMS_PER_ITERATION):
+            for room in rooms:
+                room.buffer.drop_trimmed(room.shard.has_trimmed)
+            await asyncio.sleep(0)
 
     def _add(self, channel: str, shard: HubShard) -> Room:
         if len(self._rooms) >= self._limits.rooms:

@@ -22,7 +22,7 @@ from zzol_relay.hub.rooms.publication import Publication
 from zzol_relay.hub.rooms.shared_read import SharedRead
 from zzol_relay.hub.scheduler import HubScheduler
 from zzol_relay.hub.wire.codes import try_again
-from zzol_relay.subscriptions.subscription import Loss, Subscription, has_projection
+from zzol_relay.subscriptions.subscription import Loss, Subscription, has_projection, is_trimmed
 
 ReadStoredEpoch = Callable[[str], str | None]
 """Reads a shard's epoch from the database (blocking). Returns '' if none is stored, or None if the read fails."""
@@ -90,6 +90,10 @@ class HubShard:
     def may_apply_repeats(self) -> bool:
         """Whether this process has a projection of the stream. Unlike listeners, projections may apply repeats."""
         return has_projection(self._subscription)
+
+    def has_trimmed(self, entry_id: str) -> bool:
+        """Return whether Redis no longer had this entry a few seconds ago. This is always true of "0-0"."""
+        return is_trimmed(self._subscription, self.key, entry_id)
 
     def update_clock(self, entry_id: str) -> None:
         """Update our estimate of Redis's clock, using the timestamp in a newly read entry's ID as a lower bound."""
