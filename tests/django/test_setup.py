@@ -18,6 +18,7 @@ from sqlalchemy.exc import OperationalError
 
 from loadtest.harness.django_setup import database_entry
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
+from tests.support.neighbours import list_production
 from tests.support.outbox import column, execute
 from tests.support.pages import Page
 from tests.support.waiting import wait_until
@@ -239,6 +240,20 @@ def test_the_relay_waits_for_an_old_process_and_then_works(project, database, en
     execute(engine, "UPDATE zzol_relay_instance SET beat_at = beat_at - INTERVAL 1 HOUR WHERE name = 'web-7'")
     wait_until(lambda: column(engine, "SELECT status FROM zzol_outbox_event") == ["PUBLISHED"])
     wait_until(lambda: get_relay().health().ready)
+
+
+@ON_ONE_DATABASE
+def test_the_relay_waits_for_another_deployment_and_then_works(project, engine, redis_client, monkeypatch):
+    monkeypatch.setattr("zzol_relay.app.admission.ANNOUNCE_INTERVAL_SECONDS", 0.0)
+    list_production(redis_client, "room")
+    project(autostart=True, heartbeat_interval=0.2)
+    request_started.send(None)
+    transaction.atomic(record)("room:A", "t")
+    wait_until(lambda: "whose database is production" in " ".join(get_relay().health().problems))
+    assert column(engine, "SELECT status FROM zzol_outbox_event") == ["PENDING"]
+
+    redis_client.delete("zzol:deployments")
+    wait_until(lambda: column(engine, "SELECT status FROM zzol_outbox_event") == ["PUBLISHED"])
 
 
 @pytest.mark.parametrize("test_name", [None, "chosen"])

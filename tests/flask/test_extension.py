@@ -12,6 +12,7 @@ from sqlalchemy import text
 
 from tests.support.consumers import ORDERS, add_numbers, group_is_done, write
 from tests.support.databases import ON_ONE_DATABASE
+from tests.support.neighbours import list_production
 from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, InboundEvent, Relay, Stream, UnknownStreamError
@@ -268,6 +269,15 @@ def test_a_stop_during_the_automatic_start_is_final(relay, create_app, monkeypat
     monkeypatch.setattr(type(process), "is_new", property(stop_after_the_check))
     app.test_client().get("/")
     assert not process.is_running()
+
+
+def test_the_relay_uses_no_stream_of_another_deployment(create_app, relay, redis_client):
+    list_production(redis_client, "orders")
+    app = create_app()
+    assert app.test_client().get("/").status_code == 404
+    with app.app_context():
+        wait_until(lambda: "whose database is production" in " ".join(relay.current.health().problems))
+    assert redis_client.keys() == ["zzol:deployments"]
 
 
 def test_the_relay_waits_for_an_old_process_and_then_works(create_app, relay, database, engine):

@@ -1,4 +1,4 @@
-"""Deployments that have their own databases and share streams in Redis are told so, and keep working."""
+"""Deployments that share streams in Redis without being refused are told so, and keep working."""
 
 import pytest
 from sqlalchemy import create_engine
@@ -12,6 +12,12 @@ from tests.support.waiting import wait_until
 from zzol_relay import Settings, Stream, sql_api
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), ON_ONE_DATABASE]
+
+
+@pytest.fixture(autouse=True)
+def _admit_everybody(monkeypatch):
+    """As if each relay had started while Redis was empty. ``tests/app/test_admission.py`` covers the refusals."""
+    monkeypatch.setattr("zzol_relay.app.admission.read_deployments", lambda *arguments: (0, []))
 
 
 def started(relay):
@@ -108,7 +114,7 @@ def test_procedures_with_other_keys_are_fine(options, engine, staging, make_rela
 
 def test_plain_workers_are_told_of_the_streams_that_they_publish_to(engine, sqlite_engine, make_relay, monkeypatch):
     """The relays that record are never started, so they announce nothing."""
-    monkeypatch.setattr("zzol_relay.operations.diagnosis.neighbours._ANNOUNCE_INTERVAL_SECONDS", 0.0)
+    monkeypatch.setattr("zzol_relay.operations.diagnosis.neighbours.ANNOUNCE_INTERVAL_SECONDS", 0.0)
     for each, room in ((engine, "A"), (sqlite_engine, "B")):
         record(make_relay(each, start=False, mode="polling"), each, room)
     workers = [started(make_relay(each, streams=())) for each in (engine, sqlite_engine)]

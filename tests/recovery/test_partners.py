@@ -47,7 +47,7 @@ def wait_for_both(relay):
 @pytest.fixture
 def west_engine(sqlite_engine, monkeypatch):
     # Of two entries that are written at the same moment, one comes with the next announcement.
-    monkeypatch.setattr("zzol_relay.operations.diagnosis.neighbours._ANNOUNCE_INTERVAL_SECONDS", 0.0)
+    monkeypatch.setattr("zzol_relay.operations.diagnosis.neighbours.ANNOUNCE_INTERVAL_SECONDS", 0.0)
     return sqlite_engine
 
 
@@ -217,6 +217,8 @@ def test_our_tables_before_they_were_recreated_are_no_other_deployment(sqlite_en
 def test_reshard_looks_for_any_event_of_the_other_database(west_is, engine, west_engine, make_relay, monkeypatch):
     west = make_relay(west_engine, source="east" if west_is == "without its own source" else "west")
     wait_until_listed(west)
+    # Without its own source, only a database that has delivered events before may start beside the other.
+    monkeypatch.setattr("zzol_relay.app.admission.has_delivered", lambda database: True)
     east = make_relay(engine, [Stream(name="room")], source="east")
     wait_for_both(east)
     is_writer = "reader" not in west_is

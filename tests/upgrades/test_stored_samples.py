@@ -16,6 +16,7 @@ from tests.support.releases import RELEASE_1_11, check_out
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter, migrate
 from zzol_relay.app.internals import process_of
+from zzol_relay.base.deployment.redis.deployments import Deployment
 from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
 from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.consumers.sql.groups import GroupStore
@@ -24,6 +25,7 @@ from zzol_relay.operations.sql.logouts import LogoutStore
 from zzol_relay.operations.statistics.history import Period, read_history
 from zzol_relay.outbox.recurring.sql.lists import read_lists
 from zzol_relay.outbox.recurring.sql.store import Missed, RecurringStore
+from zzol_relay.recovery.failover.timeline import Timeline
 
 pytestmark = [pytest.mark.upgrades, ON_ONE_DATABASE]
 
@@ -96,6 +98,14 @@ def test_an_hour_of_history_is_read(samples, database, monkeypatch):
 def test_a_heartbeat_names_its_list_of_schedules(samples, database):
     heartbeat = msgspec.json.decode(b'{"recurring_digest":"d9cea50eab0ac79ba5929198"}', type=Heartbeat)
     assert read_lists(database, [heartbeat]) == [{"room:A reset": "0 4 * * * (Asia/Seoul)"}]
+
+
+def test_the_fields_that_keep_deployments_apart(samples):
+    heartbeat = msgspec.json.decode(b'{"stream_conflict":"a copy"}', type=Heartbeat)
+    timeline = msgspec.json.decode(b'{"origin":"a1","count":3,"checked_to":9,"location":"5f0c1e9a7b3d"}', type=Timeline)
+    record = b'{"id":"d1","database":"game on db:3306","source":"shop","process":"p1","at":9,"stopped":true}'
+    deployment = msgspec.json.decode(record, type=Deployment)
+    assert (heartbeat.stream_conflict, timeline.location, deployment.stopped) == ("a copy", "5f0c1e9a7b3d", True)
 
 
 def test_a_heartbeat_has_its_latencies_and_consumers(samples, database, engine):

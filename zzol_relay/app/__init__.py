@@ -4,7 +4,8 @@
 2. ``process``: owns the parts and collects their jobs, health problems and heartbeat fields. It starts and stops them
    in a fixed order, and rebuilds them after a fork or for a restart. ``base/part.py`` defines their interface.
 3. ``deployment_view``: the deployment-wide state that the parts share: pauses, shard counts and the servers in use.
-   ``shard_counts`` and ``declarations`` are two of its helpers.
+   ``shard_counts`` and ``declarations`` are two of its helpers. ``admission`` keeps a starting relay out of another
+   deployment's streams.
 4. ``realtime``: the part for direct events, subscriptions, hubs and projections. The other parts live in their feature
    packages.
 5. ``forks``: detects when the process has been forked or monkey-patched.

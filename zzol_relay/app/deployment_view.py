@@ -20,6 +20,7 @@ from typing import Protocol
 from msgspec.structs import replace
 from sqlalchemy.exc import SQLAlchemyError
 
+from zzol_relay.app.admission import Admission
 from zzol_relay.app.declarations import Declarations
 from zzol_relay.app.shard_counts import ShardCounts
 from zzol_relay.base.context import ProcessContext
@@ -54,7 +55,7 @@ class DeploymentListener(Protocol):
         """Called when a pause ends."""
 
     def on_deployment_change(self) -> None:
-        """Called when a shard count or the database's identity changes, and after each refresh during resharding."""
+        """Called when a shard count, the database's identity or a refusal changes, and often during resharding."""
 
     def on_redis_role(self, role: RedisRole) -> None:
         """Called when this process's Redis server becomes, or stops being, the deployment's current one."""
@@ -93,6 +94,7 @@ class DeploymentView(Part):
             beat=listener.before_redis_move,
             on_change=listener.on_redis_role,
         )
+        self.admission = Admission(context, self.current_redis.is_current, self._on_change)
         self.settings_sync = SettingsSync(
             database, redis, settings, layouts, process_id=process_id, process_name=process_name
         )
@@ -111,7 +113,15 @@ class DeploymentView(Part):
             declared=replace(heartbeat.declared, streams=streams, on_dead_letter=self._settings.on_dead_letter),
             layouts=self._layouts.shards(),
             redis_url=mask_value(self._settings.redis_url),
+            stream_conflict=self.admission.refusal,
         )
+
+    @property
+    def is_admitted(self) -> bool:
+        return not self.admission.is_pending
+
+    def seek_admission(self) -> None:
+        self.admission.check()
 
     def refresh(self) -> None:
         """Reload the deployment's state. Database errors propagate."""
@@ -123,6 +133,7 @@ class DeploymentView(Part):
             pauses = self._pause_store.all()
             # The poller and the consumers wait until the pauses are loaded, so a refusal here stops them too.
             self.old_releases.check()
+            self.admission.check()
             was_declared = self.declarations.are_stored
             state = self._read_servers(with_shards=True)
             shards = state.shards

@@ -48,6 +48,13 @@ class DeploymentCache(Protocol):
 
     pauses: KnownPauses
 
+    @property
+    def is_admitted(self) -> bool:
+        """False from the start until the process knows that it won't take another deployment's streams."""
+
+    def seek_admission(self) -> None:
+        """Check again whether the process may use Redis, unless it has been admitted. Database errors propagate."""
+
     def refresh(self) -> None:
         """Reload the pauses, the shard counts and the database's state."""
 

@@ -62,7 +62,9 @@ def check_delivery(settings: Settings, engine: Engine | None = None) -> list[Che
         problems = first_five([each.problem for each in found], " ")
         return Check(name, "fail" if fails else "warn", problems, found[0].advice)
 
-    shared = line("shared streams", ("shared-streams",), "no other deployment of this service uses the same streams")
+    is_refused = any((each.name, each.level) == ("shared-streams", "critical") for each in findings)
+    if_alone = "no other deployment of this service uses the same streams"
+    shared = line("shared streams", ("shared-streams",), if_alone, fails=is_refused)
     if sample.neighbours_error is not None:
         (shared,) = not_checked([shared.name], sample.neighbours_error)
 

@@ -68,7 +68,7 @@ async def _keep_trimmed(relay: Relay, stream: Stream, database: Database, observ
                 health_by_key[key] = LoopHealth(
                     "trimmer", _log, observe, retry_delays=(interval, interval), explain=format_error
                 )
-            group = Group(relay.settings, key, "")
+            group = Group(process_of(relay).gated_settings, key, "")
             try:
                 try:
                     known[key] = await thread.run(store.known, key)

@@ -24,6 +24,7 @@ from zzol_relay.base.config.parsing.key_forms import unwrapped
 from zzol_relay.base.config.parsing.values import read, suggestion
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.log import get_logger
+from zzol_relay.base.redis.connections.gate import GatedUrl
 from zzol_relay.base.removed import refuse_removed_setting
 from zzol_relay.base.reporting.masking import mask_value
 
@@ -410,6 +411,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def __post_init__(self) -> None:
         for name, kind in _type_hints(Settings).items():
             value = getattr(self, name)
+            if isinstance(value, GatedUrl):
+                # Unwrapping returns a plain string, so a modified copy of a relay's settings would lose the gate.
+                continue
             if name in ("database_url", "redis_url", "cleanup_timezone", "token_audience", "token_issuer"):
                 msgspec.structs.force_setattr(self, name, unwrapped(value) if isinstance(value, str) else value)
             elif (

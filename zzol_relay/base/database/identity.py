@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 from contextlib import suppress
+from datetime import datetime
 
 from sqlalchemy import Connection, select, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
@@ -48,6 +49,7 @@ def assign_deployment_id(connection: Connection, tables: Tables) -> None:
         bytes_safe(connection).execute(tables.lease.insert().values(name=DEPLOYMENT, holder=secrets.token_bytes(16)))
 
 
-def read_processes(database: Database) -> set[str]:
-    """Return the IDs of all processes that have a heartbeat row."""
-    return {bytes(id_).hex() for (id_,) in database.read("identity", select(database.tables.instance.c.instance_id))}
+def read_beats(database: Database) -> dict[str, datetime]:
+    """Return the time of each process's last heartbeat, keyed by process ID."""
+    c = database.tables.instance.c
+    return {bytes(id_).hex(): at for id_, at in database.read("identity", select(c.instance_id, c.beat_at))}

@@ -31,6 +31,7 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.async_client import AsyncClient
 from zzol_relay.base.redis.connections.cluster import ClusterNodes, cluster_url
 from zzol_relay.base.redis.connections.errors import describe
+from zzol_relay.base.redis.connections.gate import gate_of, with_gate
 from zzol_relay.base.redis.scripts import read_script
 from zzol_relay.base.telemetry import GuardFinished, Observer
 
@@ -236,7 +237,8 @@ class Guards:
     async def _client(self, clients: dict[str, AsyncClient], key: str) -> AsyncClient:
         url = self._url
         if self._cluster is not None and self._nodes is not None:
-            url = self._cluster.node(await self._thread.run(self._nodes.primary, key))
+            node = await self._thread.run(self._nodes.primary, key)
+            url = with_gate(self._cluster.node(node), gate_of(url))
         if url not in clients:
             clients[url] = AsyncClient(url, timeout=self._timeout)
         return clients[url]

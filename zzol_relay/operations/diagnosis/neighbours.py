@@ -1,7 +1,7 @@
 """Finds *neighbors*: other deployments that use the same streams in the same Redis.
 
-Neighbors receive each other's events. Services that share streams deliberately have different ``source`` settings and
-aren't reported.
+Neighbors receive each other's events. ``app/admission.py`` keeps most newcomers out, and this module reports the rest.
+Services that share streams deliberately have different ``source`` settings and aren't reported.
 """
 
 from __future__ import annotations
@@ -15,8 +15,14 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.identity import read_identity, read_processes
-from zzol_relay.base.deployment.redis.deployments import Deployment, announce, read_deployments
+from zzol_relay.base.database.identity import read_beats, read_identity
+from zzol_relay.base.deployment.redis.deployments import (
+    ANNOUNCE_INTERVAL_SECONDS,
+    Deployment,
+    announce,
+    read_deployments,
+)
+from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.base.errors import BrokerUnavailableError, SchemaError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.cluster import Servers
@@ -25,8 +31,6 @@ from zzol_relay.operations.sql.procedure_keys import read_procedure_keys
 from zzol_relay.recovery.partners import RUNNING_TIMEOUT_SECONDS
 
 _log = get_logger("zzol_relay.health")
-
-_ANNOUNCE_INTERVAL_SECONDS = 10.0
 
 
 class Neighbours:
@@ -40,11 +44,13 @@ class Neighbours:
         self._servers = servers
         self._settings = settings
         self._next = 0.0
+        self._own: Deployment | None = None
         self._logged: set[str] = set()
 
     def announce(self, process: bytes, declared: Iterable[str], used_keys: Iterable[str], *, is_worker: bool) -> None:
         """Register this deployment in Redis and log each new neighbor. Call this after each heartbeat.
 
+        Never call it after a failed heartbeat, because other processes conclude that we can write to our database.
         ``declared`` lists this process's stream names, and ``used_keys`` the shards that it has published to.
         """
         if time.monotonic() < self._next:
@@ -54,7 +60,8 @@ class Neighbours:
         if is_worker:
             streams |= self._polled_streams(used_keys)
         own = Deployment(id_, database, self._settings.source, process.hex(), streams)
-        self._next = time.monotonic() + _ANNOUNCE_INTERVAL_SECONDS
+        self._own = own
+        self._next = time.monotonic() + ANNOUNCE_INTERVAL_SECONDS
         with suppress(BrokerUnavailableError):
             announce(self._servers, self._settings.key_prefix, own)
             found = self._find(own.id, own.database)
@@ -65,6 +72,17 @@ class Neighbours:
                         extra={"database": other.database, "streams": ",".join(sorted(other.streams))},
                     )
             self._logged = {other.database for other in found}
+
+    def sign_off(self) -> None:
+        """Mark this deployment as stopped if no process is left. Call this after deleting our heartbeat.
+
+        Processes that start on a promoted replica then don't have to wait until our record is old.
+        """
+        if self._own is None:
+            return
+        if all(each.is_silent(self._settings.heartbeat_interval) for each in InstanceStore(self._db).all()):
+            with suppress(BrokerUnavailableError):
+                announce(self._servers, self._settings.key_prefix, msgspec.structs.replace(self._own, stopped=True))
 
     def find(self) -> list[Deployment]:
         """Return the neighbors, each with the streams it shares with us. Database and Redis errors propagate."""
@@ -83,7 +101,7 @@ class Neighbours:
         now, listed = read_deployments(self._servers, self._settings.key_prefix)
         if all((each.id, each.database) == (id_, database) for each in listed):
             return []
-        processes = read_processes(self._db)
+        processes = read_beats(self._db)
 
         def is_other(each: Deployment) -> bool:
             # If only the ID or only the address differs, this may be our own deployment after a failover (new address)

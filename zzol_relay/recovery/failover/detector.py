@@ -473,6 +473,7 @@ class SetbackDetector:
             scans_until=round_.scans_until,
             scans=previous.scans_at(round_.now, has_scanned=has_scanned),
             unconfirmed=previous.unconfirmed_at(round_.now, is_unconfirmed=has_scanned and not is_confirmed),
+            location=identity.location,
         )
         self._saved_count = None
         if not self._store.save_timeline(round_.state, timeline, renew=new_setbacks):

@@ -45,6 +45,11 @@ class Identity(msgspec.Struct, frozen=True):
         """The database ID that recorded entries carry. It changes with every restart and failover."""
         return short_hash(self.deployment, self.server, str(self.started), self.tables)
 
+    @property
+    def location(self) -> str:
+        """A hash of the server's name and the tables' names. Unlike the origin, it doesn't change with a restart."""
+        return short_hash(self.server, self.tables)
+
     def is_on_server_of(self, other: Identity) -> bool:
         """Return whether both databases are on the same server, with no restart in between."""
         return (self.server, self.started) == (other.server, other.started)
@@ -84,6 +89,7 @@ class Timeline(msgspec.Struct, frozen=True):
     - ``scans``: the time ranges of scans that may have followed lost commits, oldest first. Ranges are merged when the
       list is full.
     - ``unconfirmed``: the latest unconfirmed scans, never merged. Earlier releases drop this field when they save.
+    - ``location``: the location of ``origin``, or '' if an earlier release saved the timeline.
     """
 
     origin: str
@@ -94,6 +100,11 @@ class Timeline(msgspec.Struct, frozen=True):
     scans_until: int = 0
     scans: tuple[tuple[int, int], ...] = ()
     unconfirmed: tuple[UnconfirmedScan, ...] = ()
+    location: str = ""
+
+    def was_saved_in(self, database: Identity) -> bool:
+        """Return whether a worker saved the timeline in this very database, whose server may have restarted since."""
+        return self.origin == database.origin or self.location == database.location
 
     def is_for_other_redis(self, redis: str) -> bool:
         """Return whether the timeline was saved for a Redis other than the one with this ID."""

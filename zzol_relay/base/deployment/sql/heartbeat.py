@@ -154,6 +154,8 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     redis_standing: RedisRole = RedisRole.CURRENT
     setback_waits: str = ""
     """Why the worker cannot handle a lossy failover of the database (a "setback") yet."""
+    stream_conflict: str = ""
+    """Why another deployment keeps the process from using any stream (see ``app/admission.py``)."""
     redis_url: str = ""
     """The process's Redis URL with the password removed, for display to operators."""
     ignoring: Sequence[str] = ()

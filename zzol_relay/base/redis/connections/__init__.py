@@ -7,5 +7,6 @@
    connections, and ``tls_contexts`` caches their certificates.
 5. ``sentinel`` and ``failovers`` find the new primary after a failover. ``lookups`` shares the queries for a
    server's address between asyncio connections.
-6. ``redis_py_versions`` hides the differences between redis-py versions.
+6. ``gate`` cuts a relay off from Redis.
+7. ``redis_py_versions`` hides the differences between redis-py versions.
 """

@@ -32,6 +32,7 @@ from zzol_relay.base.redis.connections.errors import (
     is_outage,
 )
 from zzol_relay.base.redis.connections.failovers import FailoverWatch
+from zzol_relay.base.redis.connections.gate import gate_of
 from zzol_relay.base.redis.connections.lookups import node_of, primary_query, slot_query
 from zzol_relay.base.redis.connections.redis_py_versions import normalize_tls_options
 from zzol_relay.base.redis.connections.sentinel import Primary, primary_of
@@ -53,6 +54,7 @@ class Connector:
 
     def __init__(self, url: str, *, timeout: float, key: str = "") -> None:
         self._url = url
+        self._gate = gate_of(url)
         self._timeout = timeout
         self._locate: Callable[[], Awaitable[Address]] | None = None
         self._primary: Primary | None = None
@@ -68,6 +70,8 @@ class Connector:
 
     async def open(self) -> Connection:
         """Connect and log in. Raises ``OSError`` (also on timeout) or ``RedisError``."""
+        if reason := self._gate.reason:
+            raise RedisConnectionError(reason)
         async with loop_timeout(self._timeout):
             address = None if self._locate is None else await self._locate()
             # This redis-py connection is never opened. It only provides the parsed URL options.
@@ -83,7 +87,8 @@ class Connector:
                     tls = shared_context(self._pool.connection_kwargs, options.ssl_context.get)
                 transport, connection = await connect_to(host, port, protocol, tls, self._timeout)
                 if self._primary is not None:
-                    connection.replaced = functools.partial(self._primary.has_moved_from, (host, port))
+                    has_moved = functools.partial(self._primary.has_moved_from, (host, port))
+                    connection.replaced = lambda: has_moved() or bool(self._gate.reason)
                 if options.socket_keepalive:
                     _keep_alive(transport.get_extra_info("socket"), options.socket_keepalive_options)
             try:

@@ -19,6 +19,7 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisError
 
 from zzol_relay.base.redis.connections.errors import describe
+from zzol_relay.base.redis.connections.gate import gate_of, with_gate
 from zzol_relay.base.redis.connections.sync_client import OnConnect, connect, exchange
 from zzol_relay.base.redis.connections.url import Address, RedisUrl, read_url
 
@@ -152,6 +153,7 @@ class Servers:
     ) -> None:
         self._connect = functools.partial(connect, timeout=timeout, reply_timeout=reply_timeout, on_connect=on_connect)
         self._url = cluster_url(url)
+        self._gate = gate_of(url)
         self._nodes = None if self._url is None else ClusterNodes(self._url, timeout)
         self._lock = threading.Lock()
         self._clients: dict[Address, redis.Redis] = {}
@@ -228,7 +230,8 @@ class Servers:
             for gone in self._clients.keys() - {address, *self._nodes.slots.primaries}:
                 self._clients.pop(gone).close()
             if address not in self._clients:
-                self._clients[address] = self._connect(self._url.node(address), on_lost=self._nodes.refresh)
+                url = with_gate(self._url.node(address), self._gate)
+                self._clients[address] = self._connect(url, on_lost=self._nodes.refresh)
             return self._clients[address]
 
 

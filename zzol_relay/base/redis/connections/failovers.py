@@ -19,6 +19,7 @@ from redis.exceptions import RedisError, ResponseError
 
 from zzol_relay.base.redis.client_limit import is_client_limit
 from zzol_relay.base.redis.connections.errors import describe, error_code, is_generic, is_moved
+from zzol_relay.base.redis.connections.gate import gate_of
 from zzol_relay.base.redis.connections.redis_py_versions import socket_of
 
 
@@ -45,10 +46,11 @@ class FailoverWatch:
     def __init__(self, url: str) -> None:
         self._failovers = _failovers_at(url)
         self._known = self._failovers.count
+        self._gate = gate_of(url)
 
     def replaced(self) -> bool:
-        """Return whether the connection may be attached to a former primary."""
-        return self._failovers.count != self._known
+        """Return True if the connection may be attached to a former primary, or if the URL's gate is closed."""
+        return self._failovers.count != self._known or bool(self._gate.reason)
 
     def record_error(self, error: object) -> None:
         """Record a failover if an error received on this connection came from a replica."""
@@ -95,6 +97,8 @@ def _following(base: Any) -> type:
             # The pool calls this method on every checkout.
             if self._watch.replaced():
                 self.disconnect()
+                if reason := gate_of(self._watched_url).reason:
+                    raise RedisConnectionError(reason)
             if socket_of(self) is None:
                 self._watch = FailoverWatch(self._watched_url)
             try:

@@ -15,6 +15,7 @@ from zzol_relay.base.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.base.redis.connections.async_client import AsyncClient, Command
 from zzol_relay.base.redis.connections.cluster import ClusterNodes, cluster_url, slot_of
 from zzol_relay.base.redis.connections.errors import describe
+from zzol_relay.base.redis.connections.gate import gate_of, with_gate
 from zzol_relay.base.redis.connections.url import Address
 
 T = TypeVar("T")
@@ -86,7 +87,9 @@ class NodeClients:
         if node not in self._clients:
             if self._url is not None and node is None:
                 raise BrokerUnavailableError("no node of the cluster holds the slot")
-            url = self._settings.redis_url if self._url is None else self._url.node(node)
+            url = self._settings.redis_url
+            if self._url is not None:
+                url = with_gate(self._url.node(node), gate_of(url))
             self._clients[node] = AsyncClient(url, timeout=self._settings.redis_timeout)
         return self._clients[node]
 

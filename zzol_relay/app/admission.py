@@ -1,0 +1,230 @@
+"""Keep a starting relay out of streams that another deployment uses, such as production's streams in staging.
+
+Running processes announce their database's ID and location in Redis. A starting process is held back by either rule:
+
+1. **Another database.** A listed deployment with our ``source`` has one of our streams, and both its ID and its
+   location differ from ours. A database that has delivered events before is spared, because it may be production, whose
+   record was lost with Redis's data.
+2. **A copy.** A running process has our ID but another location, and its heartbeat doesn't advance in our database. If
+   it does advance, both locations lead to the same data. A process announces itself only after writing its heartbeat,
+   so the processes of a failed or read-only primary soon stop counting. The database that last had a worker is spared.
+
+A wrong refusal would be an outage. No owner is stored, a process that has been admitted is never checked again, and
+direct events keep working if the database is down when the process starts.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Collection, Sequence
+from contextlib import closing
+from datetime import datetime
+
+from zzol_relay.base.context import ProcessContext
+from zzol_relay.base.database.identity import read_beats, read_identity
+from zzol_relay.base.deployment.redis.deployments import (
+    ANNOUNCE_INTERVAL_SECONDS,
+    Deployment,
+    deployments_key,
+    read_deployments,
+)
+from zzol_relay.base.deployment.sql.usage import has_checked_shards, has_delivered, read_stream_keys
+from zzol_relay.base.errors import BrokerUnavailableError
+from zzol_relay.base.log import get_logger
+from zzol_relay.base.redis.connections.cluster import Servers
+from zzol_relay.base.redis.connections.errors import error_code
+from zzol_relay.base.redis.connections.gate import gate_of
+from zzol_relay.base.redis.keys import logical_stream, prefix_of
+from zzol_relay.operations.formatting import format_names
+from zzol_relay.recovery.failover.sql.store import DatabaseState, NamedRedis, TimelineStore
+
+_log = get_logger("zzol_relay")
+
+_MAX_START_DELAY_SECONDS = 6.0
+"""How long ``start`` waits for another process's next heartbeat, which takes up to five seconds by default."""
+_RECHECK_SECONDS = 0.25
+_ADVICE = (
+    "Give each deployment its own key_prefix or its own Redis. Use the source setting only for separately created"
+    " databases that share streams on purpose"
+)
+
+
+class Admission:
+    """Decides whether this process may use Redis, and closes the gate of its ``redis_url`` while it may not.
+
+    ``is_current_redis`` returns whether the Redis that the database names is this process's Redis. ``on_change`` is
+    called when ``refusal`` changes. Thread-safe.
+    """
+
+    def __init__(
+        self,
+        context: ProcessContext,
+        is_current_redis: Callable[[NamedRedis], bool],
+        on_change: Callable[[], None],
+    ) -> None:
+        self._database = context.database
+        self._settings = context.settings
+        self._is_worker = context.is_worker
+        self._is_current_redis = is_current_redis
+        self._on_change = on_change
+        self._gate = gate_of(self._settings.redis_url)
+        self._gate.reason = ""
+        self._lock = threading.Lock()
+        self._streams: Collection[str] = ()
+        self._may_block: Callable[[], bool] = lambda: False
+        self._first_beats: dict[str, datetime] | None = None
+        self._running: dict[tuple[str, str, str], tuple[Deployment, float]] = {}
+        """The deployments that count as running, each with the ``time.monotonic()`` value at which that ends."""
+        self._read_at = 0.0
+        self.is_pending = False
+        """Whether the relay has been started, and hasn't been admitted yet."""
+        self.refusal = ""
+        """Why another deployment keeps this process from using Redis, or an empty string."""
+        self.fails_start = False
+        """Whether the refusal comes from the first rule. A copy only waits, because it may be the new primary."""
+
+    def request(self, streams: Collection[str], may_block: Callable[[], bool]) -> None:
+        """Begin checking. While ``may_block`` returns True, the first check can wait for another's heartbeat."""
+        deadline = time.monotonic() + min(2 * self._settings.heartbeat_interval, _MAX_START_DELAY_SECONDS)
+        self._may_block = lambda: time.monotonic() < deadline and may_block()
+        self._streams = streams
+        self.is_pending = True
+
+    def check(self) -> None:
+        """Admit the process if the rules allow it. Database errors propagate."""
+        if not self.is_pending:
+            return
+        with self._lock:
+            before = self.refusal
+            while self.is_pending:
+                self._check_once()
+                may_be_copy = bool(self.refusal) and not self.fails_start
+                if not (may_be_copy and self._may_block()):
+                    break
+                time.sleep(_RECHECK_SECONDS)
+            self._may_block = lambda: False
+            if self.refusal == before:
+                return
+            if self.refusal:
+                _log.error("this process uses no stream", extra={"reason": self.refusal})
+            else:
+                _log.info("no other deployment keeps this process from using its streams any longer")
+        self._on_change()
+
+    def forget_outage(self) -> None:
+        """Open the gate if it is closed only because Redis didn't answer."""
+        self._gate.reason = self.refusal
+
+    def _check_once(self) -> None:
+        try:
+            self._decide()
+        except BrokerUnavailableError as error:
+            # Keep the other threads from using Redis before we have read the list.
+            self._gate.reason = self.refusal or str(error)
+        except Exception:
+            self.forget_outage()
+            raise
+
+    def _decide(self) -> None:
+        own_id, location = read_identity(self._database, create=True)
+        state = TimelineStore(self._database, self._settings).read(with_shards=False)
+        timeline = state.timeline.value
+        is_original = timeline is not None and timeline.was_saved_in(state.identity)
+        is_established = self._is_established(state)
+        if is_original and is_established:
+            self._set_refusal("")
+            self.is_pending = False
+            return
+        beats = read_beats(self._database)
+        if self._first_beats is None:
+            self._first_beats = beats
+        listed, running = self._read_deployments()
+
+        ours = [each for each in listed if each.id == own_id or each.database == location]
+        strangers = [] if is_established else [each for each in listed if self._is_stranger(each, own_id, location)]
+        # A worker also publishes to the streams that it doesn't declare.
+        prefix = self._settings.key_prefix
+        polled_keys = read_stream_keys(self._database, prefix) if strangers and self._is_worker else set()
+        streams = {*self._streams, *(logical_stream(key) for key in polled_keys if prefix_of(key) == prefix)}
+        # Deployments that already share a stream keep running, and get a warning.
+        new_streams = streams.difference(*(each.streams for each in ours))
+        for other in strangers:
+            if shared := new_streams & other.streams:
+                self._set_refusal(self._why_stranger(location, other, shared), fails_start=True)
+                return
+
+        originals = [] if is_original else [each for each in running if each.id == own_id and each.database != location]
+        for other in originals:
+            # A deleted heartbeat proves nothing, because our own processes delete old ones.
+            if beats.get(other.process) in (None, self._first_beats.get(other.process)):
+                self._set_refusal(_why_copy(location, other))
+                return
+
+        self._set_refusal("")
+        # A worker with nothing to publish stays pending until its database shows which streams it has.
+        self.is_pending = bool(strangers) and self._is_worker and not streams and not polled_keys
+
+    def _set_refusal(self, reason: str, *, fails_start: bool = False) -> None:
+        self._gate.reason = reason
+        self.refusal = reason
+        self.fails_start = fails_start
+
+    def _is_stranger(self, other: Deployment, own_id: str, location: str) -> bool:
+        return other.id != own_id and other.database != location and other.source == self._settings.source
+
+    def _is_established(self, state: DatabaseState) -> bool:
+        if has_delivered(self._database):
+            return True
+        # Direct events leave no rows, and the cleanup deletes old ones. A worker's record of the shards remains.
+        named = state.redis.value
+        has_used_this_redis = named is not None and self._is_current_redis(named)
+        return has_used_this_redis and has_checked_shards(self._database, self._settings.key_prefix)
+
+    def _read_deployments(self) -> tuple[Sequence[Deployment], Sequence[Deployment]]:
+        """Return the listed deployments, and the running ones among them. Raises ``BrokerUnavailableError``.
+
+        Running deployments are remembered, so that they have time to announce themselves again after a restart, an
+        outage or the loss of the list.
+        """
+        timeout = 2 * (ANNOUNCE_INTERVAL_SECONDS + self._settings.heartbeat_interval)
+        now, listed = self._read_list()
+        if time.monotonic() - self._read_at > timeout / 3:
+            # An outage of either server has kept us from checking, and may have kept the others from announcing.
+            self._running = {key: (each, time.monotonic() + timeout) for key, (each, _) in self._running.items()}
+        self._read_at = time.monotonic()
+        for each in listed:
+            if each.stopped:
+                continue
+            key = (each.id, each.database, each.source)
+            _, known_end = self._running.get(key, (each, 0.0))
+            self._running[key] = (each, max(known_end, time.monotonic() + timeout - abs(now - each.at)))
+        self._running = {key: (each, end) for key, (each, end) in self._running.items() if end > time.monotonic()}
+        running = [each for each, _ in self._running.values()]
+        return [*listed, *running], running
+
+    def _read_list(self) -> tuple[int, list[Deployment]]:
+        url_without_gate = str(self._settings.redis_url)
+        try:
+            with closing(Servers(url_without_gate, timeout=self._settings.redis_timeout)) as servers:
+                return read_deployments(servers, self._settings.key_prefix)
+        except BrokerUnavailableError as error:
+            # Waiting wouldn't make the list readable, and the streams may work nevertheless.
+            if error_code(error.__cause__) in ("NOPERM", "WRONGTYPE"):
+                return 0, []
+            raise
+
+    def _why_stranger(self, location: str, other: Deployment, shared: Collection[str]) -> str:
+        return (
+            f"the database {location} would share {format_names(sorted(shared), 'stream')} with another deployment,"
+            f" whose database is {other.database}. {_ADVICE}. If the other deployment is gone for good, delete the"
+            f" Redis key {deployments_key(self._settings.key_prefix)}, or wait for an hour"
+        )
+
+
+def _why_copy(location: str, other: Deployment) -> str:
+    return (
+        f"the database {location} seems to be a copy of {other.database}, whose processes use the same Redis and"
+        f" key_prefix. {_ADVICE}. After a failover, stop the old database or its processes, and this process continues"
+        " by itself"
+    )
