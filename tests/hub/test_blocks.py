@@ -213,6 +213,33 @@ async def test_a_hub_that_has_read_neither_store_admits_nobody(serve_without_dat
     assert await enters(await serve_without_database(), "ann")
 
 
+async def test_a_process_is_ready_only_once_its_hub_has_the_blocks(sqlite_engine, make_relay, serve, monkeypatch):
+    def read_slowly(store, after):
+        may_read.wait(30)
+        if failures:
+            failures.append(after)
+            raise SQLAlchemyError
+        return read_new(store, after)
+
+    may_read, failures, read_new = threading.Event(), [], BlockStore.read_new
+    monkeypatch.setattr(BlockStore, "read_new", read_slowly)
+    monkeypatch.setattr(enforced, "_STARTUP_TIMEOUT_SECONDS", 0)
+    monkeypatch.setattr(enforced, "READ_INTERVAL_SECONDS", 0.01)
+    async with make_relay(sqlite_engine, start=False) as relay:
+        served = await serve(relay=relay)
+        health = relay.health()
+        assert (health.live, health.ready) == (True, False)
+        assert "read the blocks" in health.reasons[0]
+        may_read.set()
+        await until(lambda: relay.health().ready)
+        # From now on, the database is down.
+        failures.append(None)
+        await until(lambda: len(failures) > 2)
+        assert relay.health().ready
+        assert await enters(served, "ann")
+        await served.hub.stop()
+
+
 async def test_a_connect_needs_no_statement_unless_it_is_refused(backend, monkeypatch):
     monkeypatch.setattr(enforced, "READ_INTERVAL_SECONDS", 600)
     served = await backend.serve()

@@ -89,9 +89,10 @@ class _HubLifecycle:
     running: dict[_HubLifecycle, int]
     draining: set[_HubLifecycle]
     loops: _HubLoops
+    has_blocks: Callable[[], bool] = lambda: False
     _first_loop: asyncio.AbstractEventLoop | None = None
 
-    def on_start(self) -> None:
+    def on_start(self, has_blocks: Callable[[], bool]) -> None:
         detect_fork()
         loop = asyncio.get_running_loop()
         self._first_loop = self._first_loop or loop
@@ -99,6 +100,7 @@ class _HubLifecycle:
             if self.loops.has_relay_restarted:
                 raise ConfigurationError(_SECOND_LOOP)
             self.loops.on_second_loop.add(self)
+        self.has_blocks = has_blocks
         self.running[self] = os.getpid()
         self.on_hub_state_change(self, self.per_user, True)
 
@@ -396,6 +398,10 @@ class RealTime(Part):
             else:
                 del self._running_hubs[lifecycle]
                 self.draining_hubs.discard(lifecycle)
+
+    def hubs_have_blocks(self) -> bool:
+        """Return whether every running hub has read the blocks, and so admits clients. Thread-safe."""
+        return all(hub.has_blocks() for hub in tuple(self._running_hubs))
 
     def _forget_dead_readers(self) -> bool:
         """Drop the readers of closed event loops and parent processes. Return True if there were any.

@@ -20,8 +20,11 @@ from zzol_relay.hub.sql.channel_log import ChannelLog
 class LifecycleListener(Protocol):
     """Receives the state changes of one hub."""
 
-    def on_start(self) -> None:
-        """Called when the hub starts or restarts. Raise ``ConfigurationError`` to prevent it from starting."""
+    def on_start(self, has_blocks: Callable[[], bool]) -> None:
+        """Called when the hub starts or restarts. Raise ``ConfigurationError`` to prevent it from starting.
+
+        Any thread may call ``has_blocks``. Until it returns True, the hub refuses all clients.
+        """
 
     def on_drain(self) -> None:
         """Called when a running hub begins to drain, possibly more than once."""

@@ -248,7 +248,7 @@ class Hub:
         if self._running and self._origin:
             self._origin.check_repeated_start("the hub")
             return self
-        self._lifecycle.on_start()
+        self._lifecycle.on_start(lambda: self._blocks.are_known)
         self._origin = LoopOrigin()
         self._loop = OwnerLoop()
         allow_long_header_lines()
