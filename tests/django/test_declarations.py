@@ -1,7 +1,9 @@
 """Declared events in a Django project."""
 
 import pytest
+from django.core.management import call_command
 from django.db import transaction
+from django.utils.functional import SimpleLazyObject
 from django.utils.translation import gettext_lazy
 from pydantic import BaseModel
 
@@ -46,6 +48,29 @@ def test_recording_and_publishing_are_checked(engine, has_relay_already):
     assert column(engine, "SELECT event_type FROM zzol_outbox_event") == ["rolled"]
     with pytest.raises(UnknownStreamError):
         declare("dise", rolled=Rolled)
+
+
+@pytest.mark.extended
+def test_a_lazy_user_is_sent_with_a_to_many_relationship(engine):
+    from django.contrib.auth.models import User
+
+    class Group(BaseModel):
+        name: str
+
+    class Author(BaseModel):
+        username: str
+        groups: list[Group]
+
+    class Said(BaseModel):
+        author: Author
+
+    call_command("migrate", "auth", verbosity=0)
+    User.objects.create(username="ann").groups.create(name="wolves")
+    declare("dice", said=Said)
+    with transaction.atomic():
+        record("dice:A", "said", {"author": SimpleLazyObject(User.objects.get)})
+    payload = b'{"author":{"username":"ann","groups":[{"name":"wolves"}]}}'
+    assert column(engine, "SELECT payload FROM zzol_outbox_event") == [payload]
 
 
 @pytest.mark.extended

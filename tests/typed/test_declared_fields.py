@@ -192,7 +192,7 @@ class Other(BaseModel):
         (RootModel[list[User]], [ANN], [{"name": "ann"}]),
         (Strict, AS_DICT, {"name": "ann"}),
         (User, AS_DICT, {"name": "ann"}),
-        (Iterable[User], iter([ANN]), [{"name": "ann"}]),
+        (list[User], iter([ANN]), [{"name": "ann"}]),
         (Pair, {"number": 1, "user": ANN}, [1, {"name": "ann"}]),
     ],
 )
@@ -257,10 +257,9 @@ def test_a_value_that_was_assigned_later(value):
     assert data.user is value
 
 
-@pytest.mark.parametrize("container", [list, Iterable])
 @pytest.mark.parametrize("item", [Seat, Dealer | Seat, Annotated[Seat, AfterValidator(lambda it: Hand(name=it.name))]])
-def test_a_serializer_gets_no_subclass(container, item):
-    model = create_model("Table", seats=Annotated[container[item], SORTED])
+def test_a_serializer_gets_no_subclass(item):
+    model = create_model("Table", seats=Annotated[list[item], SORTED])
     assert sent(model, model(seats=HANDS)) == {"seats": SEATS}
 
 
@@ -290,7 +289,7 @@ Cents = Annotated[int, AfterValidator(lambda euros: euros * 100)]
         (Cents, 2, "Shown.value would change again"),
         (Euros, 2000, "Shown.value would change again"),
         (list[create_model("Item", price=Cents)], [{"price": 2}], "Item.price would change again"),
-        (Annotated[list[int], AfterValidator(lambda items: items[::-1])], [1, 2], "would change again"),
+        (Annotated[tuple[int, int], AfterValidator(lambda pair: pair[::-1])], [1, 2], "would change again"),
         (Annotated[int, PlainSerializer(lambda pin: "***")], 1234, "consumers couldn't read"),
         (Annotated[str, PlainSerializer(lambda text: {}[text])], SECRET, "KeyError was raised in <lambda>"),
         (Annotated[str, AfterValidator(lambda text: {}[text])], SECRET, "KeyError was raised in <lambda>"),
@@ -304,9 +303,24 @@ def test_what_consumers_would_misread_or_the_model_cannot_write_is_refused(annot
     assert SECRET not in "".join(traceback.format_exception(caught.value))
 
 
-def test_an_instance_is_not_validated_twice():
-    model = create_model("Shown", price=Cents)
-    assert sent(model, model(price=2)) == {"price": 200}
+def test_an_instance_that_would_change_again_is_refused_even_if_it_compares_equal():
+    class Item(BaseModel):
+        price: Cents
+
+        def __eq__(self, other):
+            return True
+
+    basket = create_model("Basket", items=list[Item])
+    for model, data in [(Item, Item(price=5)), (basket, basket(items=[Item(price=5)]))]:
+        with pytest.raises(InvalidEventError, match=r"Item\.price would change again"):
+            sent(model, data)
+
+
+def test_a_validator_may_reorder_a_list():
+    model = create_model("Invited", ids=Annotated[list[int], AfterValidator(lambda ids: list(set(ids)))])
+    # These numbers collide in a small set, so each pass reverses them.
+    for data in ({"ids": [7, 15, 7]}, model(ids=[7, 15, 7])):
+        assert sorted(sent(model, data)["ids"]) == [7, 15]
 
 
 def test_sets_computed_fields_and_unvalidated_defaults_are_no_change():
@@ -374,6 +388,9 @@ class Scored(BaseModel):
         (Login, "Login.password_hash is excluded.*give it a default"),
         (dataclasses.make_dataclass("Game", [("_deck", str)]), "Game._deck looks private"),
         (Scored, "Scored.top has the alias 'topScore'"),
+        (pydantic.FutureDatetime, "Outer.inner must be in the future.*AwareDatetime"),
+        (create_model("Auction", ends=pydantic.FutureDate | None), "Auction.ends must be in the future"),
+        (Iterable[int], "Outer.inner is an Iterable.*use list"),
     ],
 )
 def test_models_that_cannot_be_declared(inner, message):
@@ -462,6 +479,15 @@ def test_data_as_deep_as_pydantic_reads():
     assert sent == '{"tree":' + "[" * 195 + '{"name":"ann"}' + "]" * 195 + "}"
 
 
+@pytest.mark.parametrize(("annotation", "depth"), [(Tree, 210), (Any, 300)])
+def test_the_refusal_of_deeper_data_names_the_nesting(annotation, depth):
+    data = 1
+    for _ in range(depth):
+        data = [data]
+    with pytest.raises(InvalidEventError, match="nested too deeply"):
+        sender(create_model("Deep", tree=annotation))({"tree": data})
+
+
 AS_ACCOUNT = BeforeValidator(Account.model_validate)
 AS_IT_IS = PlainSerializer(lambda user: user)
 
@@ -538,5 +564,5 @@ def test_a_default_does_not_replace_what_a_validator_makes_of_removed_keys(model
 
 def test_a_dict_stays_whole_in_a_union_that_declares_a_dict():
     model = create_model("Either", value=User | dict[str, str], pin=(SecretStr, SecretStr("1")))
-    assert '"value":{"name":"ann","colour":"red"}' in sender(model)(model(value={"name": "ann", "colour": "red"}))
+    assert '"value":{"nick":"ann","colour":"red"}' in sender(model)(model(value={"nick": "ann", "colour": "red"}))
     assert SECRET not in sender(model)(model(value=ANN))

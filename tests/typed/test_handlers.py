@@ -335,16 +335,24 @@ async def test_each_spelling_gets_the_model_and_only_its_types(relay, send):
     assert got == [[Rolled(**ANN)]] * len(SPELLINGS)
 
 
+@pytest.mark.parametrize(
+    ("annotation", "options", "message"),
+    [
+        (RolledEvent | None, {"stream": "chat"}, "declare the types of 'chat'"),
+        (RolledEvent | None, {"stream": "room", "types": ["joined"]}, "'joined' is declared as Joined"),
+        (RolledEvent | dict, {"stream": "room"}, "also allows other types"),
+    ],
+)
+def test_a_spelling_that_cannot_get_its_model_is_refused(relay, annotation, options, message):
+    with pytest.raises(ConfigurationError, match=message):
+        relay.consumer("ranking", **options)(annotated_with(annotation, []))
+
+
 @pytest.mark.extended
-async def test_a_spelling_that_cannot_get_its_model_starts_with_a_warning(relay, send, caplog):
+async def test_a_spelling_without_a_model_gets_plain_data(relay, send):
     got = []
-    relay.consumer("undeclared", stream="chat")(annotated_with(RolledEvent | None, got))
-    relay.consumer("mismatch", stream="room", types=["joined"])(annotated_with(RolledEvent | None, got))
-    relay.consumer("mixed", stream="room")(annotated_with(RolledEvent | dict, got))
     relay.consumer("plain", stream="room")(annotated_with(InboundEvent[dict] | None, got))
     relay.consumer("bare", stream="room")(annotated_with(InboundEvent | None, got))
     send("joined", {"player": "ann"})
     await run_consumers(relay, timeout=60)
-    assert got == [{"player": "ann"}] * 4
-    warned = [each.consumer for each in caplog.records if "plain JSON" in each.getMessage()]
-    assert warned == ["undeclared", "mismatch", "mixed"]
+    assert got == [{"player": "ann"}] * 2

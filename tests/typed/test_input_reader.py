@@ -30,7 +30,7 @@ from pydantic import (
 )
 from typing_extensions import TypeAliasType, TypedDict
 
-from zzol_relay import InvalidEventError
+from zzol_relay import ConfigurationError, InvalidEventError
 from zzol_relay.typed.data_type import DataType
 
 calls = []
@@ -193,32 +193,56 @@ def test_the_first_wrong_item_ends_a_collection(annotation):
 
 
 class Add(BaseModel):
-    op: Literal["add"] = "add"
+    op: Literal["add"]
     n: Counted = 0
     inner: "Add | Negate | int" = 0
 
 
 class Negate(BaseModel):
-    op: Literal["negate"] = "negate"
+    op: Literal["negate"]
     n: Counted = 0
     inner: "Add | Negate | int" = 0
 
 
-@pytest.mark.parametrize(("tag", "most"), [({"op": "negate"}, 10), ({"op": "other"}, 0), ({"op": 1}, 0), ({}, 40)])
+@pytest.mark.parametrize(("tag", "most"), [({"op": "negate"}, 20), ({"op": "other"}, 2), ({"op": 1}, 2), ({}, 2)])
 def test_the_levels_of_a_recursive_union_do_not_double_the_work(tag, most):
-    """Without tags, the union of each of the two models tries both models, once on each level."""
+    """Only the outermost union, which isn't part of the cycle, tries both models."""
     with pytest.raises(InvalidEventError):
         read(Add | Negate, nested(10, "no", n=1, **tag))
     assert len(calls) <= most
 
 
-def test_levels_that_fit_several_members_are_limited_unless_they_have_tags():
-    assert read(Add | Negate, nested(100, 1, n=1, op="negate")).op == "negate"
-    assert len(calls) == 100
-    calls.clear()
-    with pytest.raises(InvalidEventError, match="send tags"):
-        read(Add | Negate, nested(11, {"padding": "." * 15_000}, n=1))
-    assert len(calls) < 2**10
+class Group(BaseModel):
+    op: Literal["group"] = "group"
+    inner: "Group | Repeat | None" = None
+
+
+class Repeat(Group):
+    op: Literal["repeat"] = "repeat"
+
+
+class Lists(BaseModel):
+    inner: "list[Lists] | tuple[Lists, ...]"
+
+
+class OneOrMany(BaseModel):
+    inner: "OneOrMany | Annotated[list[OneOrMany], BeforeValidator(lambda value: [value])]"
+
+
+@pytest.mark.parametrize("model", [Group, Lists, OneOrMany])
+def test_a_union_whose_levels_would_double_the_work_is_refused_at_the_start(model):
+    with pytest.raises(ConfigurationError, match=r"inputs: .*Field\(discriminator"):
+        read(model, {})
+
+
+def test_members_may_be_recursive_by_themselves():
+    first, second = (create_model(name, **{name: pydantic.JsonValue}) for name in ("a", "b"))
+    assert read(first | second, {"b": [[1]]}) == second(b=[[1]])
+
+
+def test_an_input_may_have_to_be_in_the_future():
+    with pytest.raises(InvalidEventError, match="should be in the future"):
+        read(holding(pydantic.FutureDate), {"x": "2000-01-01"})
 
 
 class Tree(BaseModel, extra="forbid"):

@@ -71,6 +71,14 @@ async def test_a_default_of_the_field_is_not_forwarded(plain):
         await eve.has({"card": 7})
 
 
+async def test_a_forwarded_partial_update_stays_partial(plain):
+    plain.declare("room", changed=create_model("Change", nickname=(str, ""), email=(str | None, None)))
+    async with serving(plain, rules=RULES, publish=Forward("changed")) as served:
+        eve = await served.peer("A", user="eve")
+        assert await eve.ask("publish", channel="room:A", data={"nickname": "Evie", "junk": 1}) == {}
+        await eve.has({"nickname": "Evie"})
+
+
 class Table(ByItsName):
     turn: int = 0
 

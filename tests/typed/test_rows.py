@@ -4,10 +4,13 @@ import json
 import types
 from typing import Annotated, Any, Literal, Optional
 
+import msgspec
 import pytest
 import sqlalchemy
 import sqlmodel
+from django.utils.functional import SimpleLazyObject
 from pydantic import (
+    AliasPath,
     BaseModel,
     BeforeValidator,
     Field,
@@ -99,7 +102,7 @@ class ContactRow(Contact, table=True):
     pin: str = SECRET
 
 
-@pytest.mark.parametrize("to", [Contact, SerializeAsAny[Contact], create_model("Open", email=str) | Contact])
+@pytest.mark.parametrize("to", [Contact, SerializeAsAny[Contact], create_model("Open", email=str, pin=str) | Contact])
 def test_a_table_that_inherits_from_the_model_is_validated(to):
     data = ContactRow(email=SECRET)
     assert sent(Contact, data) == {"email": "h***"}
@@ -119,6 +122,36 @@ def test_any_object_with_attributes_is_a_row():
 
     for data in (Member(email=SECRET), types.SimpleNamespace(email=SECRET, pin=SECRET)):
         assert sent(Contact, data) == {"email": "h***"}
+
+
+class Slotted(msgspec.Struct):
+    email: str = SECRET
+    is_shy: bool = True
+
+
+@pytest.mark.parametrize(
+    "data",
+    [Slotted(), SimpleLazyObject(Slotted), SimpleLazyObject(lambda: types.SimpleNamespace(email=SECRET, is_shy=True))],
+    ids=["slots", "lazy slots", "lazy"],
+)
+def test_an_object_with_slots_or_behind_a_proxy_is_a_row(data):
+    class Shy(Clear):
+        _hide = model_validator(mode="before")(lambda values: {"email": ""} if values.get("is_shy") else values)
+
+    assert sent(create_model("Said", author=Contact), {"author": data}) == {"author": {"email": "h***"}}
+    assert sent(Shy, data) == {"email": ""}
+
+
+@pytest.mark.parametrize("default", [..., ""])
+def test_an_alias_path_into_a_row_is_refused_by_name(default):
+    field = Field(default, validation_alias=AliasPath("owner", "name"))
+    model = create_model("Shown", name=(str, field), __config__={"validate_by_name": True})
+    with pytest.raises(InvalidEventError, match=r"Shown\.name has an AliasPath"):
+        sent(model, row(owner=row(name="ann")))
+    for data in ({"owner": {"name": "ann"}}, row(name="ann", owner=None)):
+        assert sent(model, data) == {"name": "ann"}
+    with pytest.raises(InvalidEventError, match=r"owner\.name: Input should be a valid string"):
+        sent(model, {"owner": {"name": 1}})
 
 
 def test_a_column_is_sent_under_the_alias_of_its_field():

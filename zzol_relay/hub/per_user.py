@@ -32,6 +32,7 @@ import msgspec
 from msgspec import Raw
 
 from zzol_relay.base.config.parsing.field_names import Likeness, likeness
+from zzol_relay.base.events.data import EncodedData
 from zzol_relay.base.events.pydantic_models import names_set_in
 from zzol_relay.base.log import Once, get_logger
 from zzol_relay.hub.nested_fields import emptied
@@ -203,10 +204,11 @@ def check_input(data: Raw, field: str) -> None:
 
 def read_input(read: Callable[[bytes], Any], field: str, text: bytes) -> Any:
     """Parse a client's data into its model. Raise ``RefusedError`` if it sets the field, even through an alias."""
-    model = read(text)
+    result = read(text)
+    model = result.made_of if type(result) is EncodedData else result
     if model is not None and field in names_set_in(model):
         raise _set_by_client(field)
-    return model
+    return result
 
 
 def _with_empty_field(public: bytes, key: str) -> bytes:

@@ -15,7 +15,7 @@ Read in this order:
    ``model_rules`` rejects models that would lose or leak data.
 3. ``writing`` validates outgoing data and dumps it. Guided by the type's ``shapes``, ``instances`` converts ``rows``
    and subclass instances to their declared classes, and ``row_masks`` refuses those whose own masks would be lost.
-   ``read_back`` finds values that would change when a consumer validates them again.
+   ``partial_updates`` keeps omitted keys out, and ``read_back`` finds what a consumer would read differently.
 4. ``handlers`` passes a model instance to handlers whose annotation asks for one.
 5. ``inputs`` validates client input, using ``input_outline``, ``input_schema``, ``input_unions`` and ``finite``.
 6. ``private_names`` checks a hub's ``per_user`` rule against the keys that the models write (``written_keys``).

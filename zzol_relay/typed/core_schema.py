@@ -7,7 +7,7 @@ ones.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 Schema = dict[str, Any]
@@ -46,24 +46,14 @@ def is_node(value: object) -> bool:
     return isinstance(value, dict) and isinstance(value.get("type"), str)
 
 
-def validation_nodes(start: Schema, definitions: Mapping[str, Schema]) -> Iterator[Schema]:
-    """Yield ``start`` and each node that its validation may use."""
-    return _walk(start, lambda node: [*map(node.get, CHILD_KEYS), resolve(node, definitions)], lambda node: False)
-
-
-def value_nodes(start: Schema, definitions: Mapping[str, Schema], skip: Callable[[Schema], bool]) -> Iterator[Schema]:
-    """Like ``validation_nodes``, but also follow serialization schemas, and omit the subtrees that match ``skip``."""
-
-    def children(node: Schema) -> list[object]:
-        target = definitions.get(node.get("schema_ref", ""))
-        return [*map(node.get, CHILD_KEYS), node.get("computed_fields"), target, serializer_of(node).get("schema")]
-
-    return _walk(start, children, skip)
-
-
-def _walk(
-    start: Schema, children: Callable[[Schema], Iterable[object]], skip: Callable[[Schema], bool]
+def walk(
+    start: Schema,
+    definitions: Mapping[str, Schema],
+    skip: Callable[[Schema], bool] | None = None,
+    *,
+    dumps: bool = True,
 ) -> Iterator[Schema]:
+    """Yield ``start`` and the nodes below it, except subtrees that match ``skip``. ``dumps`` adds serialization."""
     stack: list[Any] = [start]
     seen: set[int] = set()
     while stack:
@@ -72,9 +62,11 @@ def _walk(
             continue
         seen.add(id(value))
         if is_node(value):
-            if not skip(value):
+            if skip is None or not skip(value):
                 yield value
-                stack += children(value)
+                stack += [*map(value.get, CHILD_KEYS), definitions.get(value.get("schema_ref", ""))]
+                if dumps:
+                    stack += [value.get("computed_fields"), serializer_of(value).get("schema")]
         elif isinstance(value, dict):
             # This dict maps names to fields, or tags to union members.
             stack += value.values()
@@ -180,10 +172,6 @@ def serializer_of(node: Schema) -> Schema:
     """Return the node's serialization schema, or an empty dict if it has none."""
     serializer: Schema = node.get("serialization", {})
     return serializer
-
-
-def writes_aliases(node: Schema) -> bool:
-    return bool(node.get("config", {}).get("serialize_by_alias"))
 
 
 def has_custom_serializer(node: Schema) -> bool:

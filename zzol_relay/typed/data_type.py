@@ -48,6 +48,7 @@ class DataType:
 
     def __init__(self, annotation: Any, where: str) -> None:
         self.annotation = annotation
+        self._where = where
         self.members = members_of(annotation)
         if not all(each is NoneType or is_model_class(each) for each in self.members):
             raise ConfigurationError(f"{where}: give a class of Pydantic's BaseModel, a union of such classes, or None")
@@ -67,6 +68,7 @@ class DataType:
         check_validates(records, where)
         self._keys = {key for record in records for keys in record.keys.values() for key in keys}
         self._names = {name for each in records for name in (each.cls.__name__, *each.fields, *each.sent.values())}
+        self._names |= {part for each in records for paths in each.paths.values() for path in paths for part in path}
 
     def read(self, text: bytes) -> Any:
         """Parse an event's data. Raise ``InvalidEventError``, naming fields but never values, if it is invalid."""
@@ -88,7 +90,7 @@ class DataType:
         Its errors go back to the client that sent the input, so they include the validators' own messages. The function
         is built when a hub requests it, so the cost falls neither on the first input nor on programs without inputs.
         """
-        return functools.partial(self._read_input, InputReader(self.adapter.core_schema))
+        return functools.partial(self._read_input, InputReader(self.shapes, self._where))
 
     def _read_input(self, reader: InputReader, text: bytes) -> Any:
         result = reader.read(text)
@@ -114,6 +116,8 @@ class DataType:
         return self.adapter.validate_json(text, extra="ignore")
 
     def _without_values(self, problem: ErrorDetails) -> str:
+        if problem["type"] == "json_invalid" and "recursion limit" in problem["msg"]:
+            return "it is nested too deeply"
         # Hide dict keys, which are user data too: "hands.ann.0" becomes "hands.*.0".
         path = tuple(part if isinstance(part, int) or part in self._names else "*" for part in problem["loc"])
         # Pydantic stores a validator's or parser's message in "error", and an unknown discriminator value in "tag".

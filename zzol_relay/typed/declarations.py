@@ -6,6 +6,7 @@ A declaration maps each of a stream's event types to a Pydantic model. The regis
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
@@ -14,7 +15,8 @@ from zzol_relay.base.errors import ConfigurationError, InvalidEventError, Payloa
 from zzol_relay.base.events.data import encode_data
 from zzol_relay.base.events.event import MAX_TYPE, Event, validate_name
 from zzol_relay.typed.data_type import DataType
-from zzol_relay.typed.model_rules import check_aliases, check_hidden_fields
+from zzol_relay.typed.model_rules import check_aliases, check_fields
+from zzol_relay.typed.partial_updates import read_forwarded
 from zzol_relay.typed.private_names import check_private_field
 from zzol_relay.typed.writing import write
 
@@ -100,7 +102,9 @@ class EventTypes:
         if data_type is None:
             return None
         _add_once(self.inputs.setdefault(stream, []), data_type)
-        return data_type.read_input
+        read = data_type.read_input
+        is_partial = forward_type is not None and data_type.shapes.root.has_partial_update
+        return functools.partial(read_forwarded, data_type) if is_partial else read
 
     def _forwarded_input(self, stream: str, input_type: DataType | None, event_type: str) -> DataType | None:
         """Return the type to validate forwarded inputs against.
@@ -141,7 +145,7 @@ def _event_type(stream: str, name: str, model: Any) -> DataType:
     where = f"the type {name!r} of {stream!r}"
     data_type = DataType(model, where)
     check_aliases(data_type.shapes.records, where)
-    check_hidden_fields(data_type.shapes.records, where)
+    check_fields(data_type.shapes.records, where)
     return data_type
 
 

@@ -55,8 +55,6 @@ def has_non_finite(value: object, except_in: FieldRefs = ()) -> bool:
 
     A ``Decimal`` also counts if converting it to a float would give infinity.
     """
-    if isinstance(value, Decimal):
-        return _is_non_finite(value)
     return any(map(_is_non_finite, _values_in(value, except_in)))
 
 

@@ -20,11 +20,8 @@ from zzol_relay.base.background.callables import is_async_callable
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.data import encode_data
 from zzol_relay.base.events.inbound_event import InboundEvent
-from zzol_relay.base.log import get_logger
 from zzol_relay.typed.data_type import DataType, members_of
 from zzol_relay.typed.declarations import EventTypes
-
-_log = get_logger("zzol_relay.consumer")
 
 Handler = Callable[..., Any]
 
@@ -52,35 +49,7 @@ def handling_of(
     """
     event_types.check_consumer(name, stream, types)
     where = f"consumer {name!r}"
-    annotation = _annotation(handler, position, where)
-    try:
-        requested = _requested_type(_events_in(annotation, handler, where), where)
-        return _handling(
-            event_types, handler, requested, where=where, stream=stream, types=types, upcasts=upcasts, position=position
-        )
-    except ConfigurationError as error:
-        if all(map(_is_typed_event, members_of(annotation))):
-            raise
-        # Only warn about indirect annotations such as InboundEvent[Rolled] | None, because the handler may work fine
-        # with plain data.
-        _log.warning(
-            "the model in a handler's annotation cannot be used, so the handler gets plain JSON values",
-            extra={"consumer": name, "reason": str(error)},
-        )
-        return Handling(handler, types)
-
-
-def _handling(
-    event_types: EventTypes,
-    handler: Handler,
-    requested: DataType | None,
-    *,
-    where: str,
-    stream: str,
-    types: frozenset[str] | None,
-    upcasts: bool,
-    position: int,
-) -> Handling:
+    requested = _requested_type(_allowed_types(handler, position, where), where)
     if requested is None:
         return Handling(handler, types)
     declared = event_types.events.get(stream)
@@ -147,17 +116,6 @@ def _is_typed_event(annotation: Any) -> bool:
     return typing.get_origin(annotation) is InboundEvent
 
 
-def _events_in(annotation: Any, handler: Handler, where: str) -> list[Any]:
-    """Return the types that the annotation allows, except None, since a handler always receives an event."""
-    try:
-        return [each for each in _expanded(annotation, handler) if each is not NoneType]
-    except Exception as error:
-        # A type alias may be recursive, or may refer to a name that is imported only under TYPE_CHECKING.
-        raise ConfigurationError(
-            f"{where}: cannot read the annotation {annotation}: {error}. Write InboundEvent[Model] instead"
-        ) from None
-
-
 def _expanded(annotation: Any, handler: Handler) -> Iterator[Any]:
     for member in members_of(_evaluated(annotation, handler)):
         meaning = _alias_target(member)
@@ -212,21 +170,26 @@ def _is_plain(annotation: Any) -> bool:
     return kind in (Any, object, Mapping, dict, list, str, int, float, bool) or dict in getattr(kind, "__mro__", ())
 
 
-def _annotation(handler: Handler, position: int, where: str) -> Any:
-    """Evaluate only the event parameter's annotation, since the others may use names imported under TYPE_CHECKING."""
+def _allowed_types(handler: Handler, position: int, where: str) -> list[Any]:
+    """Return the types that the event's annotation allows, except None, since a handler always receives an event.
+
+    The other annotations aren't evaluated, because they may use names imported under TYPE_CHECKING.
+    """
     try:
         written = list(inspect.signature(handler).parameters.values())[position].annotation
     except (TypeError, ValueError, IndexError):
         # Leave it to the consumer to reject a handler with an unusable signature.
-        return Any
+        return []
+    evaluated = None
     try:
-        return _evaluated(written, handler)
+        evaluated = _evaluated(written, handler)
+        return [each for each in _expanded(evaluated, handler) if each is not NoneType]
     except Exception as error:
-        if "InboundEvent[" not in str(written):
-            return Any
+        if evaluated is None and "InboundEvent[" not in str(written):
+            return []
         raise ConfigurationError(
-            f"{where}: cannot read the annotation {written}: {error}."
-            " Import the model at the top of the handler's module, and not under TYPE_CHECKING"
+            f"{where}: cannot read the annotation {written}: {error}. Write InboundEvent[Model], and"
+            " import the model at the top of the handler's module, not under TYPE_CHECKING"
         ) from None
 
 

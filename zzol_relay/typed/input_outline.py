@@ -21,6 +21,7 @@ from zzol_relay.typed.core_schema import (
     alias_paths,
     extra_behavior,
     fields_by_name,
+    is_required,
     union_members,
     validation_paths,
 )
@@ -117,7 +118,7 @@ class _Outline:
             paths = validation_paths(name, field, config)
             known.update(path[0] for path in paths)
             found = [path for path in paths if path[0] in value]
-            if not found and self._is_required(field, schema):
+            if not found and is_required(field):
                 problems.append(Problem(tuple(paths[0]), "Field required"))
             elif len(found) == 1 and len(found[0]) == 1 and field.get("init", True):
                 key = found[0][0]
@@ -127,12 +128,6 @@ class _Outline:
             unknown = itertools.islice((key for key in value if key not in known), _MAX_PROBLEMS)
             problems += [Problem((key,), "Extra inputs are not permitted") for key in unknown]
         return problems
-
-    def _is_required(self, field: Schema, owner: Schema) -> bool:
-        has_default = self._schema.resolve(field["schema"])["type"] == "default"
-        return not has_default and bool(
-            field.get("required", owner["type"] != "typed-dict") and field.get("init", True)
-        )
 
     def _check_union(self, schema: Schema, value: Any, config: Schema) -> _Check:
         of_members: list[list[Problem]] = []

@@ -9,26 +9,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from zzol_relay.typed.core_schema import (
-    CHILD_KEYS,
-    Schema,
-    definitions_of,
-    fields_by_name,
-    fields_node_of,
-    is_node,
-    resolve,
-    union_members,
-    validation_nodes,
-)
+from zzol_relay.base.errors import ConfigurationError
+from zzol_relay.typed.core_schema import CHILD_KEYS, Schema, definitions_of, is_node, resolve, union_members, walk
 from zzol_relay.typed.finite import EXTRAS, FieldRefs, require_finite
-from zzol_relay.typed.input_unions import caching_refusals, chosen_by_tag, tags_of
+from zzol_relay.typed.input_unions import chosen_by_tag, tags_of
+from zzol_relay.typed.shapes import Shape, Shapes
 
 if TYPE_CHECKING:
     from pydantic_core import SchemaValidator
 
 _COLLECTIONS = ("list", "tuple", "set", "frozenset", "deque", "dict", "frozendict", "ordered-dict", "counter")
 _CLASSES = ("model", "dataclass")
-_ARRAYS = ("list", "tuple", "set", "frozenset", "deque")
+_ARRAY_OR_OBJECT = ("function-before", "function-wrap", "function-plain", "call", "named-tuple")
 
 
 class _Context(NamedTuple):
@@ -43,18 +35,16 @@ class _Context(NamedTuple):
 
 
 class InputSchema:
-    def __init__(self, core_schema: Any) -> None:
-        has_definitions = core_schema["type"] == "definitions"
-        self.root: Schema = core_schema["schema"] if has_definitions else core_schema
-        self._definitions = definitions_of(core_schema)
+    def __init__(self, shapes: Shapes, where: str) -> None:
+        self._where = where
+        self._shapes = shapes
+        self._definitions = definitions_of(shapes.core_schema)
+        self.root: Schema = shapes.core_schema["schema"] if self._definitions else shapes.core_schema
         self._nodes = list(self._reachable(self.root))
-        self._recursive = {ref for ref, each in self._definitions.items() if ref in self._refs_in(each)}
+        references = [each for each in self._nodes if each["type"] == "definition-ref"]
+        self.is_recursive = any(self._contains(self.resolve(each), each) for each in references)
         self._finite = True
         self._copied: dict[tuple[str, _Context], str] = {}
-
-    @property
-    def is_recursive(self) -> bool:
-        return bool(self._recursive)
 
     @property
     def runs_code(self) -> bool:
@@ -65,11 +55,10 @@ class InputSchema:
     def allowing_non_finite(self) -> FieldRefs:
         """The fields that allow NaN and infinity, either directly or through their config."""
         return {
-            (owner["cls"], name)
-            for owner in self._nodes
-            if owner["type"] in _CLASSES
-            for name, field in _fields_of(owner).items()
-            if self._allows_non_finite(field, owner)
+            (record.cls, name)
+            for record in self._shapes.records
+            for name, field in (record.fields | {EXTRAS: record.extras_node}).items()
+            if self._allows_non_finite(field, record.node)
         }
 
     def _allows_non_finite(self, field: Schema, owner: Schema) -> bool:
@@ -98,14 +87,11 @@ class InputSchema:
         try:
             for each in complete:
                 type.__setattr__(each, "__pydantic_complete__", False)
-            return SchemaValidator(schema, self._outer_config())
+            # Pydantic reads some settings, like cache_strings, only at the top level.
+            return SchemaValidator(schema, self.resolve(self.root).get("config"))
         finally:
             for each in complete:
                 type.__setattr__(each, "__pydantic_complete__", True)
-
-    def _outer_config(self) -> Any:
-        """Return the root's config. Pydantic reads some settings, like ``cache_strings``, only at the top level."""
-        return self.resolve(self.root).get("config")
 
     def _copy(self, node: Schema, context: _Context) -> Schema:
         kind = node["type"]
@@ -163,40 +149,32 @@ class InputSchema:
 
     def _cheap_union(self, node: Schema, copy: Schema, context: _Context) -> Schema:
         members = union_members(node)
-        doubles = self._doubles_with_each_level(members)
+        tags = tags_of(members, self.resolve)
+        recursive = [self._accepted_by(each) for each in members if self._contains(each, node)]
+        arrays = sum(bool(each.arrays) or each.is_any for each in recursive)
+        objects = sum(each.takes_any_keys or any(not record.is_root for record in each.records) for each in recursive)
+        if arrays > 1 or (objects > 1 and (tags is None or tags.has_default)):
+            raise ConfigurationError(
+                f"{self._where}: several members of a union contain that union, so each level of nesting would double"
+                " the work; give each model a Literal field, and name it in Field(discriminator=...)"
+            )
         # Application validators normally run for every union member, as they would outside the hub. If the application
         # could notice the difference, dispatch by tag only when trying every member would take exponential time.
-        is_observed = context.keeps_all_errors or "custom_error_type" in node or self._has_validators(node)
-        tags = tags_of(members, self.resolve) if doubles or not is_observed else None
-        if doubles:
-            copy = caching_refusals(copy, identity=(id(node), context))
-        if tags is None:
+        has_validators = any(map(_runs_code, self._reachable(node)))
+        is_observed = context.keeps_all_errors or "custom_error_type" in node or has_validators
+        if tags is None or (is_observed and objects < 2):
             return copy
         return chosen_by_tag(tags, {each: self._copy(members[each], context) for each in tags.names}, copy)
 
-    def _doubles_with_each_level(self, members: list[Schema]) -> bool:
-        """Return whether two union members could both recurse into the same value."""
-        kinds = [self.resolve(each)["type"] for each in members if self._refs_in(each) & self._recursive]
-        arrays = sum(each in _ARRAYS for each in kinds)
-        objects = sum(each in ("model", "dataclass", "typed-dict", "dict") for each in kinds)
-        is_one_of_each = arrays == objects == 1 and len(kinds) == 2
-        return len(kinds) > 1 and not is_one_of_each
+    def _accepted_by(self, member: Schema) -> Shape:
+        takes_anything = self.resolve(member)["type"] in _ARRAY_OR_OBJECT
+        return self._shapes.of([{"type": "any"} if takes_anything else member]).of_input
 
-    def _has_validators(self, node: Schema) -> bool:
-        return any(map(_runs_code, self._reachable(node)))
-
-    def _refs_in(self, node: Schema) -> set[str]:
-        return {each["schema_ref"] for each in self._reachable(node) if each["type"] == "definition-ref"}
+    def _contains(self, outer: Schema, inner: Schema) -> bool:
+        return any(each is inner for each in self._reachable(outer))
 
     def _reachable(self, start: Schema) -> Iterator[Schema]:
-        return validation_nodes(start, self._definitions)
-
-
-def _fields_of(owner: Schema) -> dict[str, Schema]:
-    node = fields_node_of(owner)
-    if node is None:
-        return {"root": owner["schema"]}
-    return {**fields_by_name(owner), EXTRAS: node.get("extras_schema", {"type": "any"})}
+        return walk(start, self._definitions, dumps=False)
 
 
 def _is_open(node: Schema) -> bool:

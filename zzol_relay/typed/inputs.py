@@ -13,7 +13,8 @@ from zzol_relay.typed.finite import (
 )
 from zzol_relay.typed.input_outline import Problem, outline_problems
 from zzol_relay.typed.input_schema import InputSchema
-from zzol_relay.typed.input_unions import HIDDEN, TooAmbiguousError, input_budget, shown_path
+from zzol_relay.typed.input_unions import shown_path
+from zzol_relay.typed.shapes import Shapes
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails, SchemaValidator
@@ -30,13 +31,13 @@ class InvalidInput(NamedTuple):
 
 
 class InputReader:
-    """Validates client input. Accepted input produces the same model as Pydantic would with ``core_schema``."""
+    """Validates client input. Accepted input produces the same model as Pydantic would."""
 
-    def __init__(self, core_schema: object) -> None:
+    def __init__(self, shapes: Shapes, where: str) -> None:
         from pydantic import ValidationError
 
         self._invalid = ValidationError
-        schema = InputSchema(core_schema)
+        schema = InputSchema(shapes, where)
         self._schema = schema
         self._finite = schema.validator(finite=True)
         self._any_numbers = schema.validator(finite=False) if schema.runs_code else None
@@ -91,20 +92,12 @@ class InputReader:
 
     def _read(self, validator: SchemaValidator, text: bytes) -> Any:
         try:
-            if not self._schema.is_recursive:
-                return validator.validate_json(text)
-            with input_budget(len(text)):
-                return validator.validate_json(text)
-        except TooAmbiguousError:
-            return InvalidInput(
-                [Problem((), "too many levels could each be several members of a union; nest less, or send tags")]
-            )
+            return validator.validate_json(text)
         except self._invalid as error:
             if error.error_count() > _MAX_ERRORS:
                 return InvalidInput([Problem((), f"more than {_MAX_ERRORS} fields are unknown, missing or wrong")])
             errors = error.errors(include_url=False, include_context=False, include_input=False)
-        visible_errors = [each for each in errors if each["type"] != HIDDEN]
-        return InvalidInput([_problem(each) for each in visible_errors or errors])
+        return InvalidInput([_problem(each) for each in errors])
 
 
 def _problem(error: ErrorDetails) -> Problem:

@@ -9,12 +9,12 @@ from __future__ import annotations
 import copy
 import functools
 import operator
-from collections import deque
+import sys
 from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum
 from typing import TYPE_CHECKING, Any
 
-from zzol_relay.base.events.pydantic_models import is_model
+from zzol_relay.base.events.pydantic_models import COLLECTIONS, is_model
 from zzol_relay.base.events.unencodable import unencodable
 from zzol_relay.typed.row_masks import check_root_model, check_subclass, own_dump_methods, own_record
 from zzol_relay.typed.rows import candidates, has_attributes, is_mapped, is_object, read_row
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from pydantic import TypeAdapter
 
 _SCALARS = frozenset({str, int, float, bool, type(None)})
-_COLLECTIONS = (list, tuple, set, frozenset, deque)
 
 
 class Conversion:
@@ -33,8 +32,8 @@ class Conversion:
     def __init__(self, shapes: Shapes) -> None:
         self._shapes = shapes
         self._declared_classes: set[type] = set()
-        self.has_validated = False
-        """Whether ``narrowed`` found a row or dict, which it had to validate."""
+        self.whole: dict[int, object] = {}
+        """What ``as_input`` has made of each instance and row, by ``id()``."""
 
     def as_input(self, shape: Shape, value: Any) -> Any:
         """Return the input for validation, in which each row has become a dict."""
@@ -46,11 +45,14 @@ class Conversion:
         if type(value) is dict or isinstance(value, Mapping):
             return self._mapping_as_input(shape, value)
         if is_object(value) or (shape.takes_only_records and has_attributes(value)):
-            return self._object_as_input(shape, value)
+            result = self._object_as_input(shape, value)
+            return self.whole.setdefault(id(result), result)
+        if shape.items.records and isinstance(value, getattr(sys.modules.get("django.db.models"), "Manager", ())):
+            value = value.all()  # type: ignore[union-attr]
         is_lazy = bool(shape.arrays) and isinstance(value, Iterable) and not isinstance(value, str | bytes | bytearray)
-        if isinstance(value, _COLLECTIONS) or is_lazy:
+        if isinstance(value, COLLECTIONS) or is_lazy:
             items = [self.as_input(shape.item(index), each) for index, each in enumerate(value)]
-            keeps_type = isinstance(value, tuple) or (isinstance(value, _COLLECTIONS) and not shape.items.records)
+            keeps_type = isinstance(value, tuple) or (isinstance(value, COLLECTIONS) and not shape.items.records)
             return _like(value, items) if keeps_type else items
         return value
 
@@ -88,7 +90,7 @@ class Conversion:
     def has_undeclared_object(self, value: Any) -> bool:
         """Return whether ``as_input`` has left an object in place because no class is declared for it."""
         value = value.value if isinstance(value, Enum) else value
-        if isinstance(value, (Mapping, *_COLLECTIONS)):
+        if isinstance(value, (Mapping, *COLLECTIONS)):
             return any(map(self.has_undeclared_object, value.values() if isinstance(value, Mapping) else value))
         return is_object(value) and type(value) not in self._declared_classes
 
@@ -115,8 +117,8 @@ class Conversion:
         if shape.takes_only_records or (is_mapping and shape.records):
             return self.narrowed(shape, self._validated(shape, value))
         if isinstance(value, Iterator):
-            return iter(self.narrowed(shape, list(value)))
-        if isinstance(value, _COLLECTIONS):
+            return self.narrowed(shape, list(value))
+        if isinstance(value, COLLECTIONS):
             items = [self.narrowed(shape.item(index), each) for index, each in enumerate(value)]
             return value if all(map(operator.is_, items, value)) else _like(value, items)
         return value
@@ -133,18 +135,14 @@ class Conversion:
         )
 
     def _validated(self, shape: Shape, value: object) -> Any:
-        self.has_validated = True
         return self.validate(_adapter(shape), self.as_input(shape, value))
 
     def _mapping(self, shape: Shape, value: Mapping[Any, Any]) -> Mapping[Any, Any]:
         keeps_all = shape.takes_any_keys or any(each.allows_extra for each in shape.typed_dicts)
-        others = next((each.extras for each in shape.typed_dicts if each.allows_extra), shape.values)
-        # After validation, a TypedDict has its fields under their names, and not under their aliases.
-        fields = {name: each.nested.get(name) for each in shape.typed_dicts for name in each.fields}
         result = {
-            self.narrowed(shape.keys, key): self.narrowed(fields.get(key) or others, each)
+            self.narrowed(shape.keys, key): self.narrowed(shape.value(key), each)
             for key, each in value.items()
-            if keeps_all or key in fields
+            if keeps_all or any(key in record.fields for record in shape.typed_dicts)
         }
         is_same = len(result) == len(value) and all(map(operator.is_, result.values(), value.values()))
         return value if is_same else result
@@ -205,11 +203,11 @@ def _copied(value: Any) -> Any:
     """Copy nested containers, so that a validator can't modify a row's JSON column or the caller's dict."""
     if isinstance(value, Mapping):
         return {key: _copied(each) for key, each in value.items()}
-    return _like(value, list(map(_copied, value))) if isinstance(value, _COLLECTIONS) else value
+    return _like(value, list(map(_copied, value))) if isinstance(value, COLLECTIONS) else value
 
 
 def _like(collection: Any, items: list[Any]) -> Any:
     """Return the items in the built-in kind of ``collection``. SQLAlchemy's own kinds report changes to their row."""
     if hasattr(collection, "_make"):
         return collection._make(items)
-    return next(kind for kind in _COLLECTIONS if isinstance(collection, kind))(items)
+    return next(kind for kind in COLLECTIONS if isinstance(collection, kind))(items)

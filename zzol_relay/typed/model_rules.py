@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.pydantic_models import is_model_class
-from zzol_relay.typed.core_schema import is_required, writes_aliases
+from zzol_relay.typed.core_schema import is_required
 from zzol_relay.typed.shapes import Record
 
 
@@ -19,8 +19,8 @@ def check_validates(records: Sequence[Record], where: str) -> None:
             )
 
 
-def check_hidden_fields(records: Sequence[Record], where: str) -> None:
-    """Raise ``ConfigurationError`` for a hidden field that readers would miss, or that Pydantic would send."""
+def check_fields(records: Sequence[Record], where: str) -> None:
+    """Raise ``ConfigurationError`` for a field that consumers couldn't read, or that only looks private."""
     for record in records:
         for name, field in record.fields.items():
             subject = f"{where}: {record.cls.__name__}.{name}"
@@ -29,6 +29,13 @@ def check_hidden_fields(records: Sequence[Record], where: str) -> None:
                     raise ConfigurationError(
                         f"{subject} is excluded, so consumers couldn't read the event; give it a default"
                     )
+            elif any(each.get("now_op") == "future" for each in record.nodes_of(name)):
+                raise ConfigurationError(
+                    f"{subject} must be in the future, so consumers couldn't read the event after that time;"
+                    " use AwareDatetime or date, and check the value before you record it"
+                )
+            elif any(each["type"] == "generator" for each in record.nodes_of(name)):
+                raise ConfigurationError(f"{subject} is an Iterable, which is empty once it has been read; use list")
             elif name.startswith("_") and record.node["type"] == "dataclass":
                 raise ConfigurationError(
                     f"{subject} looks private, but Pydantic would send it; annotate it with Field(exclude=True) and"
@@ -46,7 +53,7 @@ def check_aliases(records: Sequence[Record], where: str) -> None:
         computed = {name: field.get("alias") or name for name, field in record.computed.items()}
         for name, alias in (record.sent | computed).items():
             subject = f"{where}: {record.cls.__name__}.{name}"
-            if alias != name and not writes_aliases(record.node):
+            if alias != name and not record.node.get("config", {}).get("serialize_by_alias"):
                 raise ConfigurationError(
                     f"{subject} has the alias {alias!r}, but is written as {name!r};"
                     " set serialize_by_alias=True in its config"

@@ -1,15 +1,20 @@
-"""Find a value that consumers would read differently than clients do.
+"""Find a value that a consumer would read differently than it was recorded.
 
-Clients use an event's JSON as it is, while a consumer validates it again. They disagree if a validator or serializer
-changes its own result, as one that hashes or multiplies does.
+A consumer validates an event's JSON again. It gets another value if a validator or serializer changes its own result,
+as one that hashes or multiplies does, and another class if the JSON fits several members of a union.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import itertools
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from enum import Enum
 from typing import Any, NamedTuple
 
-from zzol_relay.typed.row_masks import own_record
+from zzol_relay.base.events.pydantic_models import COLLECTIONS
+from zzol_relay.typed.row_masks import class_rules, own_record
+from zzol_relay.typed.shapes import Shape
 
 
 class Dump(NamedTuple):
@@ -20,47 +25,86 @@ class Dump(NamedTuple):
 
 
 def changed_field(first: Dump, second: Dump, where: str) -> str | None:
-    """Return the name of a field whose value differs, ignoring computed fields and the order of sets."""
-    if first.json == second.json or (first.source is not None and first.source == second.source):
+    """Return the name of a field whose value differs, ignoring computed fields and the order of lists and sets."""
+    if first.json == second.json:
         return None
     record = own_record(first.source.__class__)
     if record is not None and record.is_root:
         first, second = (Dump(each.json, getattr(each.source, "root", None)) for each in (first, second))
         return changed_field(first, second, where)
-    if isinstance(first.source, set | frozenset):
-        return None if _unordered(first.json) == _unordered(second.json) else where
+    # Prefer to compare the parts, because a model's own __eq__ may compare only its ID.
+    has_parts = not class_rules(record) if record else isinstance(first.source, list | tuple | Mapping)
+    if not has_parts and first.source is not None and first.source == second.source:
+        return None
     if type(first.json) is not type(second.json) or not isinstance(first.json, dict | list):
         return where
-    if record is not None and isinstance(first.json, dict):
-        computed = {key for name, each in record.computed.items() for key in (name, each.get("alias"))}
-        names = {key: name for name, key in record.sent.items()}
-        # A field that exclude_if has left out is read as its default, as an excluded field is.
-        for key in sorted(first.json.keys() - computed):
-            field = f"{record.cls.__name__}.{names[key]}" if key in names else where
-            if changed := changed_field(_field(first, key, names), _field(second, key, names), field):
-                return changed
+    may_be_reordered = isinstance(first.json, list) and not isinstance(first.source, tuple)
+    if may_be_reordered and sorted(map(repr, first.json)) == sorted(map(repr, second.json)):
         return None
-    firsts, seconds = _children(first), _children(second)
-    if firsts.keys() != seconds.keys():
+    firsts, seconds = _parts(first), _parts(second)
+    if record is None and firsts.keys() != seconds.keys():
         return where
-    changes = (changed_field(each, seconds[key], where) for key, each in firsts.items())
+    names = {key: f"{record.cls.__name__}.{name}" for name, key in record.sent.items()} if record else {}
+    # A field that exclude_if has left out is read as its default, as an excluded field is.
+    keys = [key for key in firsts if record is None or key not in record.computed_keys]
+    changes = (changed_field(firsts[key], seconds.get(key, Dump(None, None)), names.get(key, where)) for key in keys)
     return next(filter(None, changes), None)
 
 
-def _field(dump: Dump, key: str, names: Mapping[str, str]) -> Dump:
-    return Dump(dump.json.get(key), getattr(dump.source, names[key], None) if key in names else None)
+def _parts(dump: Dump) -> dict[Any, Dump]:
+    parts = parts_of(dump.json)
+    sources = aligned(dump.source, parts)
+    return {key: Dump(each, sources.get(key)) for key, each in parts.items()}
 
 
-def _children(dump: Dump) -> dict[Any, Dump]:
-    parts = dump.json if isinstance(dump.json, dict) else dict(enumerate(dump.json))
-    sources = dump.source.values() if isinstance(dump.source, Mapping) else dump.source
-    # A serializer may have changed the structure.
-    if not hasattr(sources, "__iter__") or not hasattr(sources, "__len__") or len(sources) != len(parts):
-        sources = [None] * len(parts)
-    return {key: Dump(parts[key], source) for key, source in zip(parts, sources, strict=True)}
+def changed_class(shape: Shape, written: Any, read: Any) -> str | None:
+    """Describe a union member that was read as another class. Members are counted, because they may be reordered."""
+    before, after = (Counter(_members(shape, each, "the data")) for each in (written, read))
+    for (field, lost), (other_field, gained) in itertools.product(before - after, after - before):
+        # A defaultdict may come back as a dict, and a str as a StrEnum member, which is still that string.
+        is_related = issubclass(gained, lost) or (issubclass(lost, gained) and not issubclass(lost, Enum))
+        if field == other_field and (own_record(lost) or not is_related):
+            return f"{field} is {lost.__name__}, but a consumer would read it as {gained.__name__}"
+    return None
 
 
-def _unordered(json: Any) -> Any:
-    if isinstance(json, list):
-        return sorted(map(_unordered, json), key=repr)
-    return {key: _unordered(each) for key, each in json.items()} if isinstance(json, dict) else json
+def _members(shape: Shape, value: Any, where: str, *, is_masked: bool = False) -> Iterator[tuple[str, type]]:
+    """Yield the field and the class of each value that is in an ambiguous union."""
+    if value is None or not shape.has_ambiguous_union:
+        return
+    if record := shape.by_class.get(type(value)) or shape.record_of(value):
+        yield where, record.cls
+        for name, inner in record.ambiguous:
+            field = f"{record.cls.__name__}.{name}"
+            yield from _members(inner, getattr(value, name, None), field, is_masked=name in record.serialized)
+        return
+    is_collection = isinstance(value, COLLECTIONS)
+    # An int may be the unvalidated default of a float or a Decimal, and a Sequence is always read as a list.
+    if shape.is_ambiguous and not is_masked and type(value) is not int:
+        yield where, list if is_collection and len(shape.arrays) == 1 else type(value)
+    for key, each in parts_of(value).items():
+        if not is_collection:
+            yield from _members(shape.keys, key, where, is_masked=is_masked)
+        yield from _members(shape.item(key) if is_collection else shape.value(key), each, where, is_masked=is_masked)
+
+
+def parts_of(value: Any) -> Mapping[Any, Any]:
+    """Return the items of a collection by index, or the fields of an instance by their keys in JSON."""
+    if isinstance(value, Mapping):
+        return value
+    if isinstance(value, COLLECTIONS):
+        return dict(enumerate(value))
+    record = own_record(value.__class__)
+    if record is None:
+        return {}
+    fields = {key: getattr(value, name, None) for name, key in record.sent.items()}
+    return fields | (getattr(value, "model_extra", None) or {})
+
+
+def aligned(value: Any, others: Mapping[Any, Any]) -> Mapping[Any, Any]:
+    """Return the parts of ``value`` under the keys of ``others``. Parts that can't be matched are missing."""
+    parts = parts_of(value)
+    if isinstance(value, COLLECTIONS) or parts.keys().isdisjoint(others):
+        # Match by position, because a key such as 1 is "1" in JSON.
+        return dict(zip(others, parts.values(), strict=True)) if len(parts) == len(others) else {}
+    return parts

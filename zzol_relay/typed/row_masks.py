@@ -13,7 +13,7 @@ from typing import Any
 
 from zzol_relay.base.events.pydantic_models import is_model_class
 from zzol_relay.base.events.unencodable import unencodable
-from zzol_relay.typed.core_schema import Schema, fields_by_name, has_custom_serializer, is_from_library, value_nodes
+from zzol_relay.typed.core_schema import Schema, fields_by_name, has_custom_serializer, is_from_library, walk
 from zzol_relay.typed.shapes import Record, Shapes
 
 _EXCLUDED = "excluded"
@@ -25,7 +25,7 @@ def check_masks(cls: type, declared: Record, attributes: Mapping[str, str]) -> N
     ``attributes`` maps each declared field to the attribute of ``cls`` that it is read from.
     """
     own = own_record(cls)
-    if own is not None and not _is_subset(_class_rules(own), _class_rules(declared)):
+    if own is not None and not _is_subset(class_rules(own), class_rules(declared)):
         raise _lapses(f"{cls.__name__} has a model serializer or its own model_dump()", declared)
     for name, attribute in attributes.items():
         if name not in declared.sent and name not in declared.computed:
@@ -48,8 +48,8 @@ def check_subclass(cls: type, declared: Record) -> None:
 
 def check_root_model(own: Record, declared: Sequence[Record]) -> None:
     """Like ``check_masks``, for an undeclared ``RootModel``, whose bare value is about to be validated."""
-    shared = [rule for each in declared if each.is_root for rule in _class_rules(each) + _field_rules(each, "root")]
-    if not _is_subset(_class_rules(own) + _field_rules(own, "root"), shared):
+    shared = [rule for each in declared if each.is_root for rule in class_rules(each) + _field_rules(each, "root")]
+    if not _is_subset(class_rules(own) + _field_rules(own, "root"), shared):
         raise unencodable(f"{own.cls.__name__} has a serializer that wouldn't apply; define it on the declared model")
 
 
@@ -79,7 +79,7 @@ def own_dump_methods(cls: type) -> list[object]:
     return [each for each in methods if each is not None and not is_from_library(each)]
 
 
-def _class_rules(record: Record) -> list[object]:
+def class_rules(record: Record) -> list[object]:
     # A model serializer may be attached to a validator node between the class and its fields.
     nodes = [record.node]
     while not record.is_root and "schema" in nodes[-1]:
@@ -94,7 +94,7 @@ def _field_rules(record: Record, name: str) -> list[object]:
         return []
     rules = _exclusion_rules(field)
     schema = field.get("schema") or field["return_schema"]
-    for node in value_nodes(schema, record.shapes.definitions, skip=_is_class_without_field_serializer):
+    for node in walk(schema, record.shapes.definitions, skip=_is_class_without_field_serializer):
         rules += _serializer_rules(node)
         if node["type"] == "typed-dict":
             rules += [(key, rule) for key, each in fields_by_name(node).items() for rule in _exclusion_rules(each)]
@@ -106,7 +106,7 @@ def _is_class_without_field_serializer(node: Schema) -> bool:
     if node["type"] not in ("model", "dataclass"):
         return False
     own = own_record(node["cls"])
-    return _is_subset(_serializer_rules(node), [] if own is None else _class_rules(own))
+    return _is_subset(_serializer_rules(node), [] if own is None else class_rules(own))
 
 
 def _exclusion_rules(field: Schema) -> list[object]:

@@ -6,6 +6,7 @@ it, and it passes the row itself to validators, which expect the dict that they 
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import functools
 from collections.abc import Iterable, Sequence
@@ -36,7 +37,9 @@ def has_attributes(value: object) -> bool:
     """Return whether any other value can serve as a row, as a Django model or a named tuple can."""
     if isinstance(value, tuple) or hasattr(value, "_mapping"):
         return hasattr(value, "_fields")
-    return hasattr(value, "__dict__") and not isinstance(value, Iterable | Enum | type)
+    # A proxy, such as Django's request.user, is iterable itself, but reports the class of the object that it wraps.
+    cls = value.__class__
+    return (cls.__dictoffset__ != 0 or hasattr(cls, "__slots__")) and not issubclass(cls, Iterable | Enum | type)
 
 
 def candidates(row: object, records: Sequence[Record]) -> list[Record]:
@@ -61,6 +64,12 @@ def read_row(row: Any, record: Record) -> dict[str, Any]:
     for key, attribute in _checked_attributes(row.__class__, record):
         if key not in values and (value := _attribute(row, attribute)) is not _MISSING:
             values[key] = value
+    for name, first_step in record.long_paths:
+        if values.keys().isdisjoint([first_step, *record.keys[name]]) and hasattr(row, first_step):
+            raise unencodable(
+                f"{record.cls.__name__}.{name} has an AliasPath, which isn't followed in a row; pass a dict, or give"
+                f" the row an attribute named {name}"
+            )
     return values
 
 
@@ -91,15 +100,15 @@ def _attribute(row: object, name: str) -> Any:
         return getattr(row, name)
     except AttributeError:
         # A broken property must not pass for a missing one, because the field's default may turn a mask off.
-        if isinstance(getattr(type(row), name, None), property | functools.cached_property):
+        if isinstance(getattr(row.__class__, name, None), property | functools.cached_property):
             raise
         return _MISSING
 
 
 def _may_fit(row: object, record: Record) -> bool:
     for name, field in record.fields.items():
-        attributes = _attribute_names(type(row), record, name)
-        present = [each for each in attributes if hasattr(type(row), each) or hasattr(row, each)]
+        attributes = _attribute_names(row.__class__, record, name)
+        present = [each for each in attributes if hasattr(row.__class__, each) or hasattr(row, each)]
         if not present and is_required(field):
             return False
         schema = field["schema"]["schema"] if field["schema"]["type"] == "default" else field["schema"]
@@ -109,11 +118,13 @@ def _may_fit(row: object, record: Record) -> bool:
 
 
 def _columns(row: Any) -> list[str]:
-    names: Iterable[str]
     if is_mapped(row):
-        names = type(row).__mapper__.column_attrs.keys()
+        names: Iterable[str] = row.__class__.__mapper__.column_attrs.keys()
     elif dataclasses.is_dataclass(row):
         names = [each.name for each in dataclasses.fields(row)]
     else:
-        names = getattr(row, "_fields", None) or vars(row)
+        # Copying a proxy gives the object that it wraps.
+        own = getattr(row if type(row) is row.__class__ else copy.copy(row), "__dict__", ())
+        slots = [name for cls in row.__class__.__mro__ for name in getattr(cls, "__slots__", ()) if hasattr(row, name)]
+        names = getattr(row, "_fields", None) or [*own, *slots]
     return [name for name in names if not name.startswith("_")]

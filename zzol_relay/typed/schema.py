@@ -6,10 +6,12 @@ import re
 from typing import Any, Literal
 
 from zzol_relay.base.errors import ConfigurationError
+from zzol_relay.typed.core_schema import Schema, alias_paths
 from zzol_relay.typed.data_type import DataType
 from zzol_relay.typed.declarations import EventTypes
 
-Schema = dict[str, Any]
+_TAG = "x-zzol-tag"
+"""Marks a discriminated union with the key of its tag, until all definitions are known."""
 _Use = tuple[DataType, Literal["serialization", "validation"]]
 """Events are described as their models write them, and inputs as their models read them."""
 
@@ -30,7 +32,8 @@ def json_schema(event_types: EventTypes) -> Schema:
     described, definitions = _describe(uses)
 
     def event(type_: str, data_types: list[DataType]) -> Schema:
-        data = _any_of([described[each, "serialization"] for each in data_types])
+        schemas = [described[each, "serialization"] for each in data_types]
+        data = schemas[0] if len(schemas) == 1 else {"anyOf": schemas}
         return _object({"type": {"const": type_}, "data": data})
 
     def stream_schema(stream: str) -> Schema:
@@ -48,7 +51,8 @@ def json_schema(event_types: EventTypes) -> Schema:
     }
     for part in _objects_in(schema):
         _write_tuple_as_draft_7(part)
-        _require_tag(part, schema.get("$defs", {}))
+        if _TAG in part:
+            _require_tag(part, part.pop(_TAG), schema.get("$defs", {}))
     return schema
 
 
@@ -71,11 +75,9 @@ def _describe(uses: list[_Use]) -> tuple[dict[_Use, Schema], Schema]:
 
         def tagged_union_schema(self, schema: Any) -> Schema:
             union = super().tagged_union_schema(schema)
-            paths = schema["discriminator"]
-            if isinstance(paths, list):
-                # In a recursive union, Pydantic omits the discriminator if the tag has an alias. The last path holds
-                # that alias.
-                union.setdefault("discriminator", {"propertyName": paths[-1][0]})
+            if not callable(schema["discriminator"]):
+                # If the tag has an alias, that is the last path.
+                union[_TAG] = alias_paths(schema["discriminator"])[-1][0]
             return union
 
     inputs = [(data_type, mode, data_type.adapter) for data_type, mode in uses]
@@ -93,14 +95,11 @@ def _objects_in(part: object) -> list[Schema]:
     return []
 
 
-def _require_tag(part: Schema, definitions: Schema) -> None:
+def _require_tag(part: Schema, tag: str, definitions: Schema) -> None:
     """Mark a union's tag as required. The tag is read before the model is chosen, so its default never applies.
 
     The requirement goes on the union rather than the model, because the model may be used elsewhere without its tag.
     """
-    if not _is_tagged_union(part):
-        return
-    tag = part["discriminator"]["propertyName"]
     for position, member in enumerate(part["oneOf"]):
         model = definitions.get(member.get("$ref", "").removeprefix("#/$defs/"), member)
         if tag not in model.get("required", ()):
@@ -108,13 +107,6 @@ def _require_tag(part: Schema, definitions: Schema) -> None:
             # generators apply "required" only to properties they know about.
             any_tag = {"type": ["string", "number", "boolean", "null"]}
             part["oneOf"][position] = {"allOf": [member, _object({tag: any_tag})]}
-
-
-def _is_tagged_union(part: Schema) -> bool:
-    """Return whether ``part`` is a discriminated union, not a default or ``json_schema_extra`` with the same keys."""
-    members, discriminator = part.get("oneOf"), part.get("discriminator")
-    has_members = isinstance(members, list) and all(isinstance(each, dict) for each in members)
-    return has_members and isinstance(discriminator, dict) and "propertyName" in discriminator
 
 
 def _write_tuple_as_draft_7(part: Schema) -> None:
@@ -127,10 +119,6 @@ def _write_tuple_as_draft_7(part: Schema) -> None:
 
 def _object(properties: Schema) -> Schema:
     return {"type": "object", "properties": properties, "required": list(properties)}
-
-
-def _any_of(schemas: list[Schema]) -> Schema:
-    return schemas[0] if len(schemas) == 1 else {"anyOf": schemas}
 
 
 def _title(stream: str, part: str) -> str:

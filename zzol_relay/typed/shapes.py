@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property
 from typing import Any
 
@@ -16,13 +16,16 @@ from zzol_relay.typed.core_schema import (
     extra_behavior,
     fields_by_name,
     fields_node_of,
+    has_custom_serializer,
     is_from_library,
+    is_required,
     items_of,
     serializer_of,
     validation_paths,
-    value_nodes,
+    walk,
     wrapped_by,
 )
+from zzol_relay.typed.input_unions import tags_of
 
 _ANY: Schema = {"type": "any"}
 _ARRAYS = ("list", "deque", "tuple", "set", "frozenset", "generator", "named-tuple", "arguments")
@@ -45,30 +48,54 @@ class Record:
         self.is_typed_dict = node["type"] == "typed-dict"
         self.shapes = shapes
         config = node.get("config", {})
-        self._body = fields_node_of(node) or {}
+        body = fields_node_of(node) or {}
         self.fields = {"root": {"schema": node["schema"]}} if self.is_root else fields_by_name(node)
-        self.computed = {each["property_name"]: each for each in self._body.get("computed_fields", ())}
-        self.allows_extra = extra_behavior(self._body, config) == "allow"
-        self.keys = {
-            name: [path[0] for path in validation_paths(name, field, config) if len(path) == 1]
-            for name, field in self.fields.items()
-        }
+        self.computed = {each["property_name"]: each for each in body.get("computed_fields", ())}
+        self.extras_node = body.get("extras_schema", _ANY)
+        self.allows_extra = extra_behavior(body, config) == "allow"
+        self.paths = {name: validation_paths(name, field, config) for name, field in self.fields.items()}
+        self.keys = {name: [path[0] for path in paths if len(path) == 1] for name, paths in self.paths.items()}
         """The keys from which each field is read."""
+        self.long_paths = [(name, path[0]) for name, paths in self.paths.items() for path in paths if len(path) > 1]
         self.sent = {
             name: field.get("serialization_alias") or name
             for name, field in self.fields.items()
             if not field.get("serialization_exclude")
         }
         """The alias, or else the name, of each field that isn't excluded."""
-        names = {*self.fields, *self.computed, *(each.get("alias") for each in self.computed.values())}
-        self.reserved = names.difference(*self.keys.values())
+        self.computed_keys = {*self.computed, *(each.get("alias") for each in self.computed.values())}
+        self.reserved = {*self.fields, *self.computed_keys}.difference(*self.keys.values())
         """The names of fields that aren't read under that name. As extra keys, they would bypass the field's rules."""
+
+    @cached_property
+    def field_shapes(self) -> dict[str, Shape]:
+        return {name: self._field_shape(name) for name in self.fields}
 
     @cached_property
     def nested(self) -> dict[str, Shape]:
         """The shape of each field that may hold objects."""
-        shapes = {name: self._field_shape(name) for name in self.fields}
-        return {name: shape for name, shape in shapes.items() if not shape.is_plain}
+        return {name: shape for name, shape in self.field_shapes.items() if not shape.is_plain}
+
+    @cached_property
+    def ambiguous(self) -> list[tuple[str, Shape]]:
+        return [(name, self.field_shapes[name]) for name in self.sent if self.field_shapes[name].has_ambiguous_union]
+
+    @cached_property
+    def serialized(self) -> set[str]:
+        """The fields that the application's own serializers write."""
+        return {name for name in self.sent if any(map(has_custom_serializer, self.nodes_of(name)))}
+
+    @cached_property
+    def omissible(self) -> dict[str, Any]:
+        """If this model is a partial update, the constant default of each field that isn't a tag."""
+        if self.is_root or not is_model_class(self.cls) or any(map(is_required, self.fields.values())):
+            return {}
+        schemas = {name: self.fields[name]["schema"] for name in self.sent if not self.field_shapes[name].is_tag}
+        return {name: schema["default"] for name, schema in schemas.items() if "default" in schema}
+
+    def nodes_of(self, name: str) -> Iterator[Schema]:
+        """Yield the nodes of a field, except those of the classes in it."""
+        return walk(self.fields[name], self.shapes.definitions, skip=lambda node: node["type"] in CLASS_KINDS)
 
     @cached_property
     def nested_computed(self) -> dict[str, Shape]:
@@ -77,7 +104,7 @@ class Record:
 
     @cached_property
     def extras(self) -> Shape:
-        return self.shapes.of([self._body.get("extras_schema", _ANY)])
+        return self.shapes.of([self.extras_node])
 
     @cached_property
     def reads_raw_input(self) -> bool:
@@ -113,20 +140,43 @@ class Shape:
         self.takes_any_keys = self.is_any or bool(self._mappings)
         self.takes_only_records = bool(self.records) and all(each["type"] in (*CLASS_KINDS, "none") for each in forms)
         self.is_positional = any(len(each) > 1 for each in self.arrays)
+        self.is_tag = len(forms) == 1 and len(forms[0].get("expected", ())) == 1
+
+    @cached_property
+    def is_ambiguous(self) -> bool:
+        """Whether this is a union whose members may have the same JSON."""
+        members = [each for each in self.forms if each["type"] != "none"]
+        if len(members) < 2 or self.is_any or all(each["type"] in SCALAR_KINDS for each in members):
+            return False
+        tags = tags_of(members, lambda node: node)
+        return tags is None or any(tags.key not in each.sent.values() for each in self.records)
+
+    @cached_property
+    def has_ambiguous_union(self) -> bool:
+        return self._has(lambda shape: shape.is_ambiguous)
+
+    @cached_property
+    def has_partial_update(self) -> bool:
+        return self._has(lambda shape: any(each.omissible for each in shape.records))
 
     @cached_property
     def is_plain(self) -> bool:
         """Whether no class and no ``Any`` occurs at or below this position, as in ``dict[str, list[int]]``."""
+        return not self._has(lambda shape: bool(shape.records) or shape.is_any)
+
+    def _has(self, matches: Callable[[Shape], bool]) -> bool:
+        """Return whether this shape, or any below it, matches."""
         seen = set()
         pending = [self]
         while pending:
             shape = pending.pop()
-            if shape.records or shape.is_any:
-                return False
+            if matches(shape):
+                return True
             if shape not in seen:
                 seen.add(shape)
                 pending += [shape.items, shape.keys, shape.values]
-        return True
+                pending += [each for record in shape.records for each in record.field_shapes.values()]
+        return False
 
     @cached_property
     def of_input(self) -> Shape:
@@ -150,6 +200,13 @@ class Shape:
     @cached_property
     def values(self) -> Shape:
         return self._child(each.get("values_schema", _ANY) for each in self._mappings)
+
+    def value(self, key: Any) -> Shape:
+        """Return the shape of a mapping's value. A validated ``TypedDict`` has its fields' names as keys."""
+        for each in self.typed_dicts:
+            if key in each.fields:
+                return each.field_shapes[key]
+        return next((each.extras for each in self.typed_dicts if each.allows_extra), self.values)
 
     @cached_property
     def nested(self) -> dict[str, Shape]:
@@ -183,7 +240,7 @@ class Shapes:
         self._shapes: dict[frozenset[int], Shape] = {}
         self._records: dict[int, Record] = {}
         self.root = self.of([core_schema])
-        nodes = list(value_nodes(core_schema, self.definitions, skip=lambda node: False))
+        nodes = list(walk(core_schema, self.definitions))
         self.kinds = {each["type"] for each in nodes}
         self.records = [self.record(each) for each in nodes if each["type"] in CLASS_KINDS]
         self.may_change_input = any(map(_gets_raw_input, nodes)) or any(each.reads_raw_input for each in self.records)

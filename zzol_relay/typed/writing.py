@@ -11,16 +11,18 @@ from typing import Any
 import orjson
 
 from zzol_relay.base.errors import EventError, InvalidEventError
-from zzol_relay.base.events.data import EncodedData, JsonText, decode_data, encode_data
+from zzol_relay.base.events.data import EncodedData, JsonText, encode_data
 from zzol_relay.base.events.pydantic_models import check_dump
 from zzol_relay.base.events.unencodable import unencodable
 from zzol_relay.typed.data_type import DataType
 from zzol_relay.typed.instances import Conversion
-from zzol_relay.typed.read_back import Dump, changed_field
+from zzol_relay.typed.partial_updates import without_omitted
+from zzol_relay.typed.read_back import Dump, changed_class, changed_field
 from zzol_relay.typed.row_masks import own_dump_methods
 from zzol_relay.typed.rows import is_mapped
 
 _NAIVE_TIME = re.compile(rb':\d\d(?:\.\d+)?"')
+_TOO_DEEP = re.compile("Circular reference detected|serialization depth exceeded")
 _DATABASE_ERRORS = frozenset({"DBAPIError", "DatabaseError", "InterfaceError"})
 """The base classes of failed statements in SQLAlchemy, Django and the drivers."""
 
@@ -33,49 +35,46 @@ def write(data_type: DataType, data: object) -> bytes:
         raise
     except data_type.validation_error as error:
         refusal = data_type.convert_error(error)
-    except RecursionError:
-        refusal = unencodable(f"does not fit {data_type.name}: it has a cycle, or is nested too deeply")
     except Exception as error:
         # Loading a row's attribute can fail with a deadlock, and the caller must know that its transaction has ended.
         if any(cls.__name__ in _DATABASE_ERRORS for cls in type(error).__mro__):
             raise
-        refusal = unencodable(f"does not fit {data_type.name}: {_origin(error)}")
+        refusal = unencodable(f"does not fit {data_type.name}: {_cause(error)}")
     # Raise outside the except block to avoid chaining the original exception, which may contain values.
     raise refusal
 
 
-def _write(data_type: DataType, data: object) -> bytes:
+def _write(data_type: DataType, data: Any) -> bytes:
     conversion = Conversion(data_type.shapes)
     root = data_type.shapes.root
     is_instance = root.record_of(data) is not None and not is_mapped(data)
     # An instance was validated when it was created, and a validator must not be applied to it twice.
-    value = data if is_instance else _validated(data_type, conversion, data)
+    given, value = (None, data) if is_instance else _validated(data_type, conversion, data)
     value = conversion.narrowed(root, value)
-    text = _dumped(data_type, value)
-    if is_instance and not conversion.has_validated:
-        # Reading the JSON catches an invalid value that was assigned later.
-        data_type.read(text)
-    else:
-        _check_read_back(data_type, conversion, value, text)
+    written = _dump(data_type, value, "json")
+    text = _encoded(data_type, value, written)
+    if not is_instance and root.has_partial_update:
+        text = without_omitted(data_type, text, value, given, conversion.whole)
+    _check_read_back(data_type, conversion, Dump(written, value), text)
     return text
 
 
-def _validated(data_type: DataType, conversion: Conversion, data: Any) -> Any:
+def _validated(data_type: DataType, conversion: Conversion, data: Any) -> tuple[Any, Any]:
+    """Return the input that was validated, unless it is JSON text, and the result."""
     if type(data) in (JsonText, orjson.Fragment):
-        return data_type.read(encode_data(data, sys.maxsize))
+        return None, data_type.read(encode_data(data, sys.maxsize))
     source = data.made_of if type(data) is EncodedData else data
     given = conversion.as_input(data_type.shapes.root, source)
     with suppress(data_type.validation_error):
-        return conversion.validate(data_type.adapter, given)
+        return given, conversion.validate(data_type.adapter, given)
     # Some values fit only as JSON, such as a UUID in a str field. This also drops the keys that the model forbids.
     if not conversion.has_undeclared_object(given):
         with suppress(InvalidEventError):
-            return data_type.read(encode_data(given if source is data else data, sys.maxsize))
-    return conversion.validate(data_type.adapter, given, extra="ignore")
+            return given, data_type.read(encode_data(given if source is data else data, sys.maxsize))
+    return given, conversion.validate(data_type.adapter, given, extra="ignore")
 
 
-def _dumped(data_type: DataType, value: Any) -> bytes:
-    written = _dump(data_type, value, "json")
+def _encoded(data_type: DataType, value: Any, written: Any) -> bytes:
     text = encode_data(written, sys.maxsize)
     # Pydantic may write NaN as null, and writes a naive datetime without complaint. Only a second dump can tell.
     if b"null" in text or _NAIVE_TIME.search(text):
@@ -92,21 +91,29 @@ def _dump(data_type: DataType, value: Any, mode: Any) -> Any:
     return data_type.adapter.dump_python(value, mode=mode, warnings=False)
 
 
-def _check_read_back(data_type: DataType, conversion: Conversion, value: object, text: bytes) -> None:
+def _check_read_back(data_type: DataType, conversion: Conversion, first: Dump, text: bytes) -> None:
+    root = data_type.shapes.root
     try:
-        again = conversion.narrowed(data_type.shapes.root, data_type.read(text))
+        read = data_type.read(text)
     except InvalidEventError as error:
         raise unencodable(f"consumers couldn't read what the model writes, which {error.reason}") from None
-    rewritten = Dump(_dump(data_type, again, "json"), again)
-    if field := changed_field(Dump(decode_data(text), value), rewritten, data_type.name):
+    if root.has_ambiguous_union and (change := changed_class(root, first.source, read)):
+        raise unencodable(f"{change}; give each model in the union a Literal field, or use only one of the types")
+    if _dump(data_type, read, "json") == first.json:
+        return
+    # A validator may have built a subclass.
+    again = conversion.narrowed(root, read)
+    if field := changed_field(first, Dump(_dump(data_type, again, "json"), again), data_type.name):
         raise unencodable(
             f"{field} would change again when a consumer reads the event; make its validators and serializers"
             " leave their own result unchanged, or compute the value before you pass it"
         )
 
 
-def _origin(error: BaseException) -> str:
+def _cause(error: BaseException) -> str:
     """Say what was raised and where, without the exception's message."""
+    if isinstance(error, RecursionError) or (type(error) is ValueError and _TOO_DEEP.search(str(error))):
+        return "it has a cycle, or is nested too deeply"
     # Pydantic wraps the exceptions of serializers.
     while type(error).__name__ == "PydanticSerializationError" and error.__cause__ is not None:
         error = error.__cause__

@@ -6,15 +6,7 @@ from collections import deque
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from zzol_relay.typed.core_schema import (
-    FIELDS_KINDS,
-    Schema,
-    fields_by_name,
-    has_custom_serializer,
-    items_of,
-    wrapped_by,
-    writes_aliases,
-)
+from zzol_relay.typed.core_schema import FIELDS_KINDS, Schema, has_custom_serializer, items_of, wrapped_by
 from zzol_relay.typed.shapes import Shapes
 
 _ITEM = "*"
@@ -40,11 +32,10 @@ class WrittenKey(NamedTuple):
 class _Value(NamedTuple):
     schema: Schema
     is_certain: bool = True
-    writes_aliases: bool = False
 
 
 def written_keys(shapes: Shapes, private: str) -> list[WrittenKey]:
-    """List the keys breadth-first, except those inside the top-level field ``private``."""
+    """List the keys breadth-first, except those inside the top-level field ``private``. Aliases always apply."""
     keys = []
     seen: set[tuple[int, bool]] = set()
     pending: deque[tuple[tuple[str, ...], _Value]] = deque([((), _Value(shapes.core_schema))])
@@ -58,7 +49,7 @@ def written_keys(shapes: Shapes, private: str) -> list[WrittenKey]:
             if path:
                 seen.add(identity)
             pending += [((*path, _ITEM), form._replace(schema=item)) for item in _items_of(form.schema)]
-            for name, field in _fields_of(form):
+            for name, field in _fields_of(form, shapes):
                 key = _key((*path, name), list(_forms(field, shapes)))
                 keys.append(key)
                 if key.path != (private,):
@@ -93,8 +84,6 @@ def _forms(value: _Value, shapes: Shapes) -> Iterator[_Value]:
             if returned["type"] not in ("any", "dict"):
                 continue
             value = value._replace(is_certain=False)
-        if "config" in schema:
-            value = value._replace(writes_aliases=writes_aliases(schema))
         target = shapes.definitions.get(schema.get("schema_ref", ""))
         inner = [target] if target else wrapped_by(schema)
         pending += [value._replace(schema=each) for each in inner]
@@ -106,17 +95,15 @@ def _items_of(schema: Schema) -> list[Schema]:
     return items_of(schema) or [schema[key] for key in ("values_schema", "extras_schema") if key in schema]
 
 
-def _fields_of(owner: _Value) -> Iterator[tuple[str, _Value]]:
+def _fields_of(owner: _Value, shapes: Shapes) -> Iterator[tuple[str, _Value]]:
     if owner.schema["type"] not in FIELDS_KINDS:
         return
-    for name, field in fields_by_name(owner.schema).items():
-        if field.get("serialization_exclude") or field.get("init_only"):
-            continue
-        alias = field.get("serialization_alias") if owner.writes_aliases else None
-        yield alias or name, owner._replace(schema=field["schema"])
-    for field in owner.schema.get("computed_fields", ()):
-        alias = field.get("alias") if owner.writes_aliases else None
-        yield alias or field["property_name"], owner._replace(schema=field["return_schema"])
+    record = shapes.record(owner.schema)
+    for name, key in record.sent.items():
+        if not record.fields[name].get("init_only"):
+            yield key, owner._replace(schema=record.fields[name]["schema"])
+    for name, field in record.computed.items():
+        yield field.get("alias") or name, owner._replace(schema=field["return_schema"])
 
 
 def _has_fixed_keys(schema: Schema) -> bool:

@@ -15,7 +15,7 @@ from typing import Any
 
 from zzol_relay.base.events.unencodable import unencodable
 
-_COLLECTIONS = (list, tuple, set, frozenset, deque)
+COLLECTIONS = (list, tuple, set, frozenset, deque)
 
 
 def is_model(value: object) -> bool:
@@ -94,7 +94,7 @@ def check_dump(original: Any, written: object) -> None:
         for pair in zip((original if has_same_shape else written).values(), written.values(), strict=True):
             check_dump(*pair)
     elif isinstance(written, list):
-        has_same_shape = isinstance(original, _COLLECTIONS) and len(original) == len(written)
+        has_same_shape = isinstance(original, COLLECTIONS) and len(original) == len(written)
         for pair in zip(original if has_same_shape else written, written, strict=True):
             check_dump(*pair)
     elif isinstance(written, str):
@@ -117,6 +117,6 @@ def _check_loaded(value: Any) -> None:
             what = f"{type(value).__name__} has no value for {', '.join(missing)}"
             raise unencodable(f"{what}; after a commit or a flush, call session.refresh() on it first")
         value = [own.get(name) for name in names]
-    if isinstance(value, (dict, *_COLLECTIONS)):
+    if isinstance(value, (dict, *COLLECTIONS)):
         for each in value.values() if isinstance(value, dict) else value:
             _check_loaded(each)

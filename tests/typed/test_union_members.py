@@ -1,0 +1,84 @@
+"""A union's member reaches consumers as the class that was recorded, or is refused."""
+
+import enum
+from collections import defaultdict
+from collections.abc import Sequence
+from datetime import date
+from decimal import Decimal
+from typing import Annotated, Literal
+
+import pytest
+from pydantic import AfterValidator, BaseModel, Field, PlainSerializer, create_model
+
+from tests.support.typed_rows import sent
+from zzol_relay import InvalidEventError
+
+
+class Deposit(BaseModel):
+    amount: int
+
+
+class Withdrawal(BaseModel):
+    amount: int
+
+
+class Bonus(Deposit):
+    pass
+
+
+class Note(BaseModel):
+    text: str
+
+
+Color = enum.StrEnum("Color", ["red"])
+HIDDEN_TAGS = [create_model(name, kind=(Literal[name], Field(name, exclude=True))) for name in ("A", "B")]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "classes"),
+    [
+        (Deposit | Withdrawal, Withdrawal(amount=1), "Withdrawal.*Deposit"),
+        (list[Deposit | Bonus], [Deposit(amount=1), Bonus(amount=1)], "Bonus.*Deposit"),
+        (HIDDEN_TAGS[0] | HIDDEN_TAGS[1], HIDDEN_TAGS[1](), "B.*A"),
+        (Note | dict[str, str], {"text": "a"}, "dict.*Note"),
+        (str | date, date(2026, 1, 2), "date.*str"),
+        (str | Color, Color.red, "Color.*str"),
+        (list[int] | set[int], {1}, "set.*list"),
+        (dict[str | date, int], {date(2026, 1, 2): 1}, "date.*str"),
+    ],
+)
+def test_a_member_that_would_change_its_class_is_refused(annotation, value, classes):
+    model = create_model("Entry", value=annotation)
+    for data in (model(value=value), {"value": value}):
+        with pytest.raises(InvalidEventError, match=f"Entry.value is {classes}; .*Literal"):
+            sent(model, data)
+
+
+def test_the_declared_type_itself_may_be_such_a_union():
+    assert sent(Deposit | Withdrawal, Deposit(amount=1)) == {"amount": 1}
+    with pytest.raises(InvalidEventError, match="the data is Withdrawal"):
+        sent(Deposit | Withdrawal, Withdrawal(amount=1))
+
+
+MIXED = [Note(text="a"), Deposit(amount=1)]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "expected"),
+    [
+        (Color | str, "red", "red"),
+        (Sequence[int] | str, (1,), [1]),
+        (dict[str, int] | date, defaultdict(int), {}),
+        (Decimal | float, 0, 0),
+        (Annotated[date | str, PlainSerializer(lambda day: "***")], date(2026, 1, 2), "***"),
+        (Annotated[list[Note | Deposit], PlainSerializer(lambda items: items[:1])], MIXED, [{"text": "a"}]),
+        (
+            Annotated[list[Note | Deposit], AfterValidator(lambda items: items[::-1])],
+            MIXED,
+            [{"text": "a"}, {"amount": 1}],
+        ),
+    ],
+)
+def test_masks_order_and_equivalent_types_are_no_change(annotation, value, expected):
+    model = create_model("Entry", value=annotation)
+    assert sent(model, model.model_construct(value=value)) == {"value": expected}
