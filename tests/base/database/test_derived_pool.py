@@ -58,7 +58,7 @@ def test_the_application_may_use_any_session_settings(engine, database_server, m
     levels: list[Any] = ["SERIALIZABLE", "READ UNCOMMITTED", "REPEATABLE READ", "READ COMMITTED"]
     started = datetime.now(UTC).replace(tzinfo=None)
     for number, mode in enumerate(modes):
-        init = f"SET sql_mode='{mode}', time_zone='{zones[number % 2]}', sql_safe_updates=1"
+        init = f"SET sql_mode='{mode}', time_zone='{zones[number % 2]}', sql_safe_updates=1, sql_select_limit=1"
         theirs = make_engine(engine.url, connect_args={"init_command": init}, isolation_level=levels[number % 4])
         relay = make_relay(theirs, worker=False)
         with Session(theirs) as session, session.begin():
@@ -70,6 +70,7 @@ def test_the_application_may_use_any_session_settings(engine, database_server, m
         # The relay's own are its own.
         with relay._process.database.engine.begin() as connection:
             own = connection.execute(text("SELECT @@time_zone, @@sql_mode, @@autocommit")).one()
+            assert len(connection.execute(text("SELECT 1 UNION SELECT 2")).all()) == 2
         assert (own[0], own[2]) == ("+00:00", 0)
         assert set(own[1].split(",")) == {"STRICT_ALL_TABLES", "NO_ENGINE_SUBSTITUTION"}
         relay.stop()

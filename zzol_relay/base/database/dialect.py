@@ -17,6 +17,8 @@ from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.functions import FunctionElement
 from sqlalchemy.types import TypeEngine
 
+ALL_ROWS = 2**63 - 1
+"""The LIMIT of a query on the application's connection, whose ``sql_select_limit`` would otherwise cut off rows."""
 VARYING = "[0-9a-f]{8}-[-0-9a-f]{27}|[0-9]+"
 """Matches the parts of an error message that are ignored when grouping errors: UUIDs and numbers."""
 SQLITE_FUNCTIONS: dict[str, Callable[..., Any]] = {

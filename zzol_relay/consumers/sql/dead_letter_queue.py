@@ -19,7 +19,7 @@ from sqlalchemy.exc import IntegrityError
 from zzol_relay.base.database.by_key import force_index, update_by_key
 from zzol_relay.base.database.connections.binary_values import bytes_safe
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.dialect import utc_now
+from zzol_relay.base.database.dialect import ALL_ROWS, utc_now
 from zzol_relay.base.database.job_items import Outcome, consumer_replay, end_waits, next_retry
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.events.inbound_event import InboundEvent
@@ -113,7 +113,7 @@ class _ReplayStatements:
         self.lock_oldest = lock.where(c.id == oldest.scalar_subquery())
 
         of_rows = c.id.in_(bindparam("rows", expanding=True))
-        self.lock_all = force_index(lock.where(of_rows), table, "PRIMARY")
+        self.lock_all = force_index(lock.where(of_rows).limit(ALL_ROWS), table, "PRIMARY")
         of_channels = o.channel.in_(bindparam("channels", expanding=True))
         queued = by_index("channel", o.id, o.channel).where(of_channels, o.status == "PENDING")
         self.queued = queued.where(o.id <= bindparam("row")).order_by(o.channel, o.status, o.id).limit(_MAX_QUEUED_ROWS)

@@ -52,7 +52,7 @@ from zzol_relay.base.database.connections.lookups import Lookups
 from zzol_relay.base.database.connections.outage_tracker import OutageTracker
 from zzol_relay.base.database.connections.sockets import close_inherited, open_fork_safe
 from zzol_relay.base.database.connections.url import read_url
-from zzol_relay.base.database.dialect import SQLITE_FUNCTIONS, utc_now
+from zzol_relay.base.database.dialect import ALL_ROWS, SQLITE_FUNCTIONS, utc_now
 from zzol_relay.base.database.driver_private import check_encrypted_login, check_pymysql, set_timeouts, socket_of
 from zzol_relay.base.database.early_tables import CONVERT_FIRST, has_early_tables
 from zzol_relay.base.database.sqlalchemy_private import (
@@ -174,7 +174,8 @@ class Database:
             cursor.execute(
                 "SET SESSION time_zone = '+00:00', sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION',"
                 # With sql_safe_updates, MariaDB refuses even the cleanup's DELETE by primary key.
-                f" sql_safe_updates = 0, autocommit = 0, completion_type = 0, {limits_of_relay(self._timeout)}"
+                f" sql_safe_updates = 0, sql_select_limit = {ALL_ROWS}, autocommit = 0, completion_type = 0,"
+                f" {limits_of_relay(self._timeout)}"
             )
 
     @property
