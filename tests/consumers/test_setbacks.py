@@ -299,7 +299,7 @@ def test_another_database_takes_reused_numbers(
     try:
         TABLES.metadata.create_all(theirs)
         effects = Effects(theirs)
-        consumer = start_consumer(on=theirs, declare={"on_replay": "decline", "on_gap": "wait"})
+        consumer = start_consumer(on=theirs, source="billing", declare={"on_replay": "decline", "on_gap": "wait"})
         sell(shop, engine, 1)
         restore = back_up(engine)
         sell(shop, engine, -2, -3)
