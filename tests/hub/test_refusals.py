@@ -197,6 +197,25 @@ async def test_a_grant_of_identify_that_has_expired_lets_nobody_in(serve, identi
     assert refusal(await (await (await serve()).open()).ask("connect")) == (110, True)
 
 
+@pytest.mark.parametrize("user", [None, ""])
+async def test_identify_admits_a_guest_only_to_an_anonymous_hub(serve, identify_with, caplog, user):
+    async def identify(client):
+        return Grant(user, allow=("room",))
+
+    identify_with(identify)
+    for tokens in (TOKENS, None):
+        stranger = await (await serve(tokens=tokens)).open()
+        assert refusal(await stranger.ask("connect")) == CloseCode.INVALID_TOKEN
+    assert "anonymous=True" in caplog.text
+
+    users = []
+    guest = await (await serve(anonymous=True, rpc=lambda client, method, data: users.append(client.user))).open()
+    await guest.ask("connect")
+    assert "epoch" in await guest.subscribe()
+    await guest.ask("rpc")
+    assert users == [""]
+
+
 async def test_an_expired_token_of_a_removed_key_gets_the_client_a_new_one(serve):
     served = await serve()
     removed = Tokens({"last year": b"o" * 32})

@@ -111,7 +111,7 @@ def with_hub(
     }
 
     def make_hub(relay: Relay) -> Hub:
-        return relay.hub(*streams, tokens=None, **options)
+        return relay.hub(*streams, tokens=None, anonymous=anonymous, **options)
 
     # Validate the arguments now with a throwaway hub. The real one is created later, since the server may still fork.
     make_hub(get_relay(alias))

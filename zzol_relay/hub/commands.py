@@ -18,7 +18,7 @@ import msgspec
 import zzol_relay.hub.per_user as per_user
 from zzol_relay.base.background.user_code import clear_stray_cancellations
 from zzol_relay.base.errors import BrokerError
-from zzol_relay.hub.auth.tokens import ClientAuthenticator, Grant, MissingKeyError
+from zzol_relay.hub.auth.tokens import ClientAuthenticator, Grant, MissingKeyError, TokenError
 from zzol_relay.hub.backend.calls import BackendCalls
 from zzol_relay.hub.callbacks import Callbacks, result_of
 from zzol_relay.hub.client import Client, Member
@@ -104,6 +104,9 @@ class Commands:
             if client.identify is not None:
                 grant = await client.identify(client)
                 check_not_expired(grant.expires)
+                if not grant.user and not self._authenticator.anonymous:
+                    self.warnings.guest()
+                    raise TokenError("log in first")
             elif request.token:
                 grant = await self._authenticator.with_new_keys(lambda: self._authenticator.connection(request.token))
             else:

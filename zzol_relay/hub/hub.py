@@ -484,7 +484,7 @@ class Hub:
             headers: All handshake headers. The hub forwards those listed in ``Backend`` to your backend.
             identify: An async function that authenticates the client in place of a connection token, for example from a
                 cookie. ``await identify(client)`` must return a ``Grant``, or raise ``TokenError`` to refuse the
-                client.
+                client. A ``Grant`` without a user is refused unless the hub has ``anonymous=True``.
         """
         codec = codec_of(binary=subprotocol == PROTOBUF_SUBPROTOCOL)
         client = self._make_client(connection, codec, "websocket", headers, identify)

@@ -55,11 +55,19 @@ class RefusalWarnings:
         if self._is_due(f"claim {error.claim}"):
             _log.warning("refused a correctly signed token", extra={"reason": str(error)})
 
+    def guest(self) -> None:
+        if self._is_due("guest"):
+            _log.warning(
+                "refused a client because identify returned a Grant without a user; raise TokenError if the visitor"
+                " isn't logged in, or pass anonymous=True to the hub to admit guests"
+            )
+
     def history(self, stream: str) -> None:
         if self._streams_without_history.is_first(stream):
             _log.warning(
                 "refused a client's history command because the stream has no history rule; to let clients read past"
-                " events, add Rules(history=100), or history = 100 in the configuration of serve",
+                " events, add Rules(history=100), or history = 100 in the configuration of serve. That number also"
+                " limits recovery",
                 extra={"stream": stream},
             )
 

@@ -110,7 +110,7 @@ class Grant:
     client: str | None = None
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "user", _as_text(self.user))
+        object.__setattr__(self, "user", _as_text(self.user) or "")
         expires: object = self.expires
         if isinstance(expires, datetime):
             object.__setattr__(self, "expires", to_timestamp("expires", expires))
