@@ -52,12 +52,12 @@ def test_the_timeout_that_the_application_last_set_is_lowered_and_restored(
     query = f"SELECT @@{name}_timeout"
     seen = []
     start_consumer(lambda session, event: seen.append(session.scalar(text(query))), on=single)
-    for number, seconds in enumerate((3600, 60, 7200), 1):
+    for number, seconds in enumerate((3600, 600, 60, 7200), 1):
         execute(single, f"SET SESSION {name}_timeout = {seconds}")
         add_numbers(redis_client, "A", [number])
         wait_until(lambda: group_is_done(redis_client))
         assert column(single, query) == [seconds]
-    assert seen == [600, 60, 600]
+    assert seen == [600, 600, 60, 600]
 
 
 @ON_ONE_DATABASE

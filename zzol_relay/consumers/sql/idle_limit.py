@@ -66,7 +66,7 @@ class IdleLimit:
         watch.read_timeouts(connection, None if hook is None else hook.session_id())
         if not watch.lowering:
             return
-        send_to_driver(connection, watch.lowering)
+        watch.lower_timeouts(connection)
         info[_IS_SET] = True
         if is_shared:
             call_at_checkin(connection, lambda driver: self.lift())
@@ -141,10 +141,15 @@ class _CommandWatch:
         self._is_current = True
         self._session_id = session_id
 
+    def lower_timeouts(self, connection: Connection) -> None:
+        send_to_driver(connection, self.lowering)
+        # Only the sender can tell this statement from the application's, which may have the same text.
+        self._is_current = True
+
     def before_command(self, sql: str | bytes) -> Work | None:
         if may_set_idle_timeout(sql):
             text = sql if isinstance(sql, str) else sql.decode(errors="replace")
-            if text not in (self.lowering, self.restoring):
+            if text != self.restoring:
                 self._is_current = False
         listener = self.listener()
         return None if listener is None else listener(sql)
