@@ -1,5 +1,6 @@
 """Which statements the relay takes for a commit or a rollback."""
 
+import sys
 from unittest.mock import Mock
 
 import pytest
@@ -9,6 +10,7 @@ from zzol_relay.base.database.connections.statement_effects import (
     Effect,
     effect_of,
     may_have_several_results,
+    may_set_idle_timeout,
     may_set_level,
 )
 
@@ -110,3 +112,20 @@ def test_each_statement_of_a_script_is_searched_once(monkeypatch):
     assert effect_of(script) is Effect.UNKNOWN
     assert sum(searched) == len(script)
     assert effect_of(f"{script} SET autocommit = 1") is Effect.MAY_COMMIT
+
+
+def test_the_strings_of_a_bulk_insert_take_no_steps_in_python():
+    sql = "INSERT INTO visit VALUES " + ", ".join(1000 * ["('X11; Linux')"])
+    steps = []
+
+    def trace(frame, event, argument):
+        steps.append(event)
+        return trace
+
+    previous = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        assert not may_set_idle_timeout(sql)
+    finally:
+        sys.settrace(previous)
+    assert len(steps) < 100

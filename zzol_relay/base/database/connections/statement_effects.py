@@ -65,11 +65,13 @@ _MAY_SET_LEVEL = re.compile(rb"ISOLATION | AUTOCOMMIT | \b (?:CALL|EXECUTE) \b",
 _MAY_SET_IDLE_TIMEOUT = re.compile(rb"\b (?:WAIT_TIMEOUT | IDLE_\w+_TIMEOUT | CALL | EXECUTE) \b", _FLAGS)
 _USE = re.compile(rf"{_PREFIX} USE \b".encode(), _FLAGS)
 _RUNS_OTHER_STATEMENTS = re.compile(rb"\b (?:CALL|EXECUTE) \b", _FLAGS)
-_SEMICOLON_OR_TEXT = re.compile(
-    rf"""; | '[^'\\]*+(?:\\.[^'\\]*+)*+' | "[^"\\]*+(?:\\.[^"\\]*+)*+" | `[^`]*+` | {_COMMENT}
-      | (?P<unclosed> ['"`] | /\*(?!M?!))""".encode(),
+# Before Python 3.11.5, a possessive group keeps a failed branch's progress, so the last branch fails without any.
+_UP_TO_SEMICOLON = re.compile(
+    rf"""(?: [^;'"`/\#-]++ | '[^'\\]*+(?:\\.[^'\\]*+)*+' | "[^"\\]*+(?:\\.[^"\\]*+)*+" | `[^`]*+` | {_COMMENT}
+      | - | /(?!\*(?!M?!)) | (?!) )*+""".encode(),
     _FLAGS,
 )
+"""Also stops at an unclosed string or comment. One match spans a whole statement, however many strings it has."""
 
 
 def committing_keyword(sql: str) -> str | None:
@@ -109,6 +111,8 @@ def may_set_idle_timeout(sql: str | bytes) -> bool:
 def selects_database(sql: str | bytes) -> bool:
     """Return whether one of the statements is ``USE``."""
     text = sql.encode(errors="replace") if isinstance(sql, str) else sql
+    if b";" not in text:
+        return _USE.match(text) is not None
     return any(_USE.match(text, start, end) for start, end in _statements(text))
 
 
@@ -141,10 +145,11 @@ def _statement_starts(text: bytes) -> Iterator[int]:
     yield 0
     if b";" not in text:
         return
-    for token in _SEMICOLON_OR_TEXT.finditer(text):
-        if token.lastgroup == "unclosed":
+    start = 0
+    while (statement := _UP_TO_SEMICOLON.match(text, start)) and statement.end() < len(text):
+        start = statement.end() + 1
+        if not text.startswith(b";", statement.end()):
             # With NO_BACKSLASH_ESCAPES, we have misread a string, so any semicolon may end a statement.
-            yield from (each.end() for each in re.compile(rb";").finditer(text, token.end()))
+            yield from (each.end() for each in re.compile(rb";").finditer(text, start))
             return
-        if token[0] == b";":
-            yield token.end()
+        yield start
