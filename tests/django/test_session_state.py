@@ -5,6 +5,7 @@ from django.db import connection, transaction
 from sqlalchemy.exc import OperationalError
 
 from tests.django.consumer_setup import OUTBOX, _quick, names, start  # noqa: F401 - a fixture
+from tests.django.hub_server import serve  # noqa: F401 - a fixture
 from tests.django.project.shop.models import Order
 from tests.support.consumers import add_numbers, group_is_done
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
@@ -54,3 +55,18 @@ def test_a_position_keeps_a_serializable_transaction_serializable(project, engin
         # Only at this level does a plain read lock its rows.
         with pytest.raises(OperationalError, match=r"1205|3572"):
             execute(engine, "SELECT * FROM shop_order FOR UPDATE NOWAIT")
+
+
+@ON_ONE_DATABASE
+async def test_a_snapshot_locks_no_rows_in_a_serializable_session(project, serve, engine, monkeypatch):  # noqa: F811
+    def subscribe(user, member):
+        Order.objects.create(name="counter")
+        return True
+
+    def snapshot(user, member):
+        Order.objects.get()
+        return column(engine, "SELECT name FROM shop_order FOR UPDATE SKIP LOCKED")
+
+    server = serve(anonymous=True, subscribe=subscribe, snapshot=snapshot)
+    monkeypatch.setitem(connection.settings_dict["OPTIONS"], "isolation_level", "serializable")
+    assert (await server.enter(None)).snapshot == ["counter"]

@@ -16,18 +16,21 @@ _TOO_LATE = (
 )
 
 
-def begin_consistent_read(wrapper: Any) -> None:
-    """Switch the open ``atomic()`` block to at least REPEATABLE READ, or raise ``RecordingError`` if it's too late."""
+def begin_consistent_read(wrapper: Any, *, keep_serializable: bool) -> None:
+    """Switch the open ``atomic()`` block to REPEATABLE READ, or raise ``RecordingError`` if it's too late for that.
+
+    Pass ``keep_serializable`` if the transaction is the application's, whose level we must not lower. That costs a
+    statement.
+    """
     # A TestCase has begun its transaction long ago, and nothing else commits during a test.
     if wrapper.vendor != "mysql" or is_from_test_case(wrapper.atomic_blocks[0]):
         return
     connection = borrowed(wrapper)
-    level = session_level(connection)
-    # Never lower the level that the application has chosen for its own statements.
-    if not try_to_set_for_transaction(connection, level if level == "SERIALIZABLE" else "REPEATABLE READ"):
+    is_serializable = keep_serializable and session_level(connection) == "SERIALIZABLE"
+    if not try_to_set_for_transaction(connection, "SERIALIZABLE" if is_serializable else "REPEATABLE READ"):
         if is_consistent_read(wrapper):
             return
-        if level.startswith("READ "):
+        if session_level(connection).startswith("READ "):
             raise RecordingError(_TOO_LATE)
     wrapper.on_commit(_marker)
 

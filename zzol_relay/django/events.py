@@ -117,7 +117,7 @@ def cancel(
 def position(channel: str, *, using: str | None = None) -> Position:
     """Return a durable channel's position. Call it first in the atomic block that reads the channel's state.
 
-    The rest of the transaction runs under REPEATABLE READ and reads from the primary, so that the state matches the
+    The rest of the transaction runs under at least REPEATABLE READ and reads from the primary, so the state matches the
     position. Raises ``RecordingError`` if the transaction has already run a query at a weaker isolation level.
     """
     stream = str(channel).partition(":")[0]
@@ -129,7 +129,7 @@ def position(channel: str, *, using: str | None = None) -> Position:
         connection = borrowed(wrapper)
         try:
             with discarding_if_interrupted(wrapper.close):
-                begin_consistent_read(wrapper)
+                begin_consistent_read(wrapper, keep_serializable=True)
                 return relay.position(connection, channel)
         except ConfigurationError as error:
             if NOT_DURABLE not in str(error):

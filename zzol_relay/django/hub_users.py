@@ -180,7 +180,7 @@ def with_consistent_sequence(
         wrapper, tables = connections[alias], process_of(get_relay(alias)).database.tables
         # With AUTOCOMMIT = False, a savepoint would begin the transaction before its isolation level is set.
         with transaction.atomic(using=alias, savepoint=False):
-            begin_consistent_read(wrapper)
+            begin_consistent_read(wrapper, keep_serializable=False)
             sequence = last_recorded(borrowed(wrapper), tables, member.channel)
             with reading_from_primary():
                 state = read(user, member)
