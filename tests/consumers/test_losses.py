@@ -294,14 +294,14 @@ async def test_the_trimmer_for_other_languages_follows_the_shards_and_waits_for_
 @pytest.mark.extended
 def test_a_consumer_with_a_database_of_its_own_meets_no_gap(shop, sqlite_engine):
     here, effects = shop(), Effects(sqlite_engine)
-    billing = here.consume(on=sqlite_engine)
+    billing = here.consume(on=sqlite_engine, source="billing")
     here.record("A", [1])
     here.finish()
     billing.stop()
     here.record("A", [2, 3])
     here.work()
     here.redis.flushall()
-    billing = here.consume(on=sqlite_engine)
+    billing = here.consume(on=sqlite_engine, source="billing")
     here.record("A", [4])
     here.record("B", [1])
     wait_until(lambda: here.app._process.outbox.poller.run_once() is not None and effects.of("B") == [1])
