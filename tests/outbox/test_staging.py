@@ -9,6 +9,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.random_transactions import DRIVERS, with_session
 from tests.support.streams import outbox_rows
+from zzol_relay import Event
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.locks_and_plans]
 
@@ -62,6 +63,23 @@ def test_a_rollback_to_a_savepoint_drops_only_the_later_events_and_only_if_it_su
 
     with_session(engine.url, driver, play)
     assert payloads(engine) == [1, 3]
+
+
+def test_deleting_the_first_row_of_a_page_blocks_nobody(producer, engine):
+    """InnoDB then also locks the gap before that row, so new rows must come after it."""
+    with Session(engine) as early, Session(engine) as batch:
+        producer.record(early, "room:early", "t")
+        early.execute(WRITE)
+        for number in range(20):
+            # A page holds two of these rows.
+            producer.record(batch, f"room:{number}", "t", "x" * 7000)
+            batch.execute(WRITE)
+            producer.record_now(batch, f"room:{number}", "t")
+        early.execute(text("SET innodb_lock_wait_timeout = 1"))
+        producer.record_all(early, [Event(f"room:{key}", "t") for key in ("early", *"ABCDEFGHIJ")])
+        early.execute(WRITE)
+        early.commit()
+    assert len(outbox_rows(engine)) == 12
 
 
 @pytest.mark.parametrize("way", ["staged", "now", "timer", "named timer", "block"])

@@ -8,14 +8,15 @@ commit, the surviving rows are deleted and their events are recorded.
 A staged row is a valid scheduled event that is already due. If a stored procedure commits without the relay's
 knowledge, the ``scheduled`` job records the event, so nothing is lost.
 
-On MySQL, we choose the rows' IDs, because generating one would change the application's ``LAST_INSERT_ID()``. A
-channel's rows are numbered from a random start, which keeps them in order for that job.
+On MySQL, we choose the rows' IDs, because generating one would change the application's ``LAST_INSERT_ID()``. They
+rise with the time, like generated ones, because deleting the first row of a page also locks the gap before it.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import secrets
+import time
 import uuid
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
@@ -37,7 +38,11 @@ from zzol_relay.outbox.scheduled.sql.store import MIN_TIMER_ID, scheduled_values
 from zzol_relay.outbox.sql.prepared import PreparedSql
 from zzol_relay.outbox.sql.writer import OutboxWriter
 
-_MAX_ROWS_PER_CHANNEL = 2**32
+_TIME_BITS = 36
+_RANDOM_BITS = 26
+"""A row ID is the time in microseconds, which wraps after 19 hours, followed by random bits."""
+_MAX_ROWS_PER_TRANSACTION = 2**32
+_MIN_ROW_ID = MIN_TIMER_ID - _MAX_ROWS_PER_TRANSACTION - 2 ** (_TIME_BITS + _RANDOM_BITS)
 
 
 @dataclasses.dataclass(slots=True)
@@ -56,12 +61,15 @@ class Staged:
     """In the order of recording."""
     row_ids: dict[str, range] = dataclasses.field(default_factory=dict)
     """For each channel, a range that includes the IDs of all its rows."""
+    last_row_id: int = _MIN_ROW_ID
 
-    def next_row_id(self, channel: str) -> int:
-        if channel in self.row_ids:
-            return self.row_ids[channel].stop
-        # Stay below the timers' IDs. Don't use ``random``, which the application may have seeded.
-        return MIN_TIMER_ID - _MAX_ROWS_PER_CHANNEL - secrets.randbits(62)
+    def next_row_id(self) -> int:
+        now = time.time_ns() // 1000 % 2**_TIME_BITS
+        # Don't use ``random``, which the application may have seeded.
+        row_id = _MIN_ROW_ID + (now << _RANDOM_BITS) + secrets.randbits(_RANDOM_BITS)
+        # The IDs are the order of the events, even if the clock goes back.
+        self.last_row_id = max(row_id, self.last_row_id + 1)
+        return self.last_row_id
 
     def add(self, row: OutgoingEvent, row_id: int) -> None:
         # An earlier event with this ID must have been rolled back. Remove it so that the new event goes last.
@@ -109,7 +117,7 @@ class StagingStore:
                 staged.add(group[0], self._insert_group(connection, group, values))
                 continue
             for row, its_values in zip(group, values, strict=True):
-                its_values["id"] = staged.next_row_id(row.event.channel)
+                its_values["id"] = staged.next_row_id()
                 staged.add(row, its_values["id"])
             self._insert_group(connection, group, values)
 
@@ -155,10 +163,10 @@ class StagingStore:
             survivors = []
             for channel in wanted:
                 ids = staged.row_ids[channel]
-                in_range = select(c.id, c.event_id).where(c.id.between(ids[0], ids[-1]))
+                in_range = select(c.id, c.event_id).where(c.id.between(ids[0], ids[-1]), c.channel == channel)
                 for row in own.execute(in_range.order_by(c.id).limit(len(ids))):
                     each = staged.events.get(uuid.UUID(bytes=bytes(row.event_id)))
-                    if each is not None and each.row_id == row.id and each.row.event.channel == channel:
+                    if each is not None and each.row_id == row.id:
                         survivors.append(each)
             return survivors
 
