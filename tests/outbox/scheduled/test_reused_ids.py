@@ -3,9 +3,11 @@
 import uuid
 
 import pytest
+from sqlalchemy import event
 from sqlalchemy.orm import Session
 
 from tests.support.databases import ON_ONE_DATABASE
+from tests.support.outbox import column
 from tests.support.streams import outbox_rows
 from zzol_relay import Event, InvalidEventError
 
@@ -39,3 +41,29 @@ def test_an_event_that_another_transaction_has_staged_is_no_timer(producer, engi
         other.rollback()
         session.commit()
     assert len(outbox_rows(engine)) == 1
+
+
+def test_many_ids_are_looked_up_together(producer, engine):
+    count = "SELECT variable_value + 0 FROM information_schema.global_status WHERE variable_name = 'COM_SELECT'"
+    (before,) = column(engine, count)
+    with Session(engine) as session, session.begin():
+        producer.record_all(session, [Event("room", "t", event_id=uuid.uuid4()) for _ in range(200)])
+    assert column(engine, count)[0] - before < 50
+
+
+def test_the_check_lets_a_sqlite_transaction_wait_for_another_writer(sqlite_engine, make_relay):
+    relay = make_relay(sqlite_engine, worker=False, mode="polling", start=False)
+    with Session(sqlite_engine) as writer, Session(sqlite_engine) as session:
+        relay.record_now(writer, "room:A", "t")
+        connection = session.connection()
+        # This is how Django begins a transaction.
+        connection.exec_driver_sql("BEGIN")
+
+        @event.listens_for(connection, "before_cursor_execute")
+        def commit_before_the_first_write(connection, cursor, statement, *rest):
+            if statement.startswith(("INSERT", "UPDATE")):
+                writer.commit()
+
+        relay.record(session, Event("room:B", "t", event_id=uuid.uuid4()))
+        session.commit()
+    assert len(outbox_rows(sqlite_engine)) == 2

@@ -9,10 +9,12 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import orjson
-from sqlalchemy import ColumnElement, Connection, DateTime, Table, Update, bindparam, case, func, literal, select
+from sqlalchemy import ColumnElement, Connection, DateTime, Table, Update, bindparam, case, false, func, literal, select
 from sqlalchemy.exc import IntegrityError, StatementError
 
-from zzol_relay.base.database.by_key import update_by_key
+from zzol_relay.base.batches import batched
+from zzol_relay.base.database.by_key import MAX_KEYS, update_by_key
+from zzol_relay.base.database.connections.binary_values import bytes_safe
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.foreign_session import on_latest, row_locks_only
 from zzol_relay.base.database.connections.lookups import Level
@@ -60,10 +62,20 @@ class ScheduledStore:
 
     def refuse_waiting_ids(self, connection: Connection, event_ids: Sequence[uuid.UUID]) -> None:
         """Raise ``InvalidEventError`` if a waiting timer has one of the IDs, which it needs in order to fire."""
-        for event_id in event_ids:
-            row_id = self._look_up(connection, self._find, {"event": event_id.bytes}, "READ UNCOMMITTED")
-            if row_id is not None and row_id >= MIN_TIMER_ID:
+        for some in batched(event_ids, MAX_KEYS):
+            if (found := self._first_waiting(connection, some)) is not None:
+                event_id = uuid.UUID(bytes=bytes(found))
                 raise repeated_id(event_id, "belongs to a waiting timer; use a new ID, or cancel() the timer first")
+
+    def _first_waiting(self, connection: Connection, event_ids: Sequence[uuid.UUID]) -> Any:
+        c = self._t.c
+        has_id = c.event_id.in_([each.bytes for each in event_ids])
+        waiting = select(c.event_id).where(has_id, c.ended_at.is_(None), c.id >= MIN_TIMER_ID)
+        if self._db.lookups is not None:
+            return self._db.lookups.scalar(connection, lambda own: bytes_safe(own).execute(waiting), "READ UNCOMMITTED")
+        # Take the write lock first. SQLite doesn't wait for it once a transaction has read.
+        connection.execute(self._t.update().where(false()).values(ended_at=None))
+        return connection.scalar(waiting)
 
     def add(self, connection: Connection, row: OutgoingEvent, at: datetime | timedelta) -> None:
         """Schedule an event that already has its ID and timestamp.
