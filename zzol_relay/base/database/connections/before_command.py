@@ -56,7 +56,6 @@ class CommandHook:
         # Avoid a reference cycle, so that an unreferenced connection closes without waiting for the garbage collector.
         self._driver = weakref.ref(driver)
         self._driver_class = type(driver)
-        self._is_mysqlclient = is_mysqlclient(driver)
         self._adapt = adapt
         server = "mariadb" if getattr(connection.dialect, "is_mariadb", False) else "mysql"
         self._drivername = f"{server}+{connection.dialect.driver}"
