@@ -20,6 +20,7 @@ from pydantic import (
     BeforeValidator,
     ConfigDict,
     Field,
+    HttpUrl,
     PlainSerializer,
     PlainValidator,
     RootModel,
@@ -321,6 +322,20 @@ def test_a_validator_may_reorder_a_list():
     # These numbers collide in a small set, so each pass reverses them.
     for data in ({"ids": [7, 15, 7]}, model(ids=[7, 15, 7])):
         assert sorted(sent(model, data)["ids"]) == [7, 15]
+
+
+@pytest.mark.parametrize(("annotation", "default"), [(Decimal, 0.1), (HttpUrl, "https://example.com")])
+def test_a_default_that_only_pydantic_converts_is_no_change(annotation, default):
+    model = create_model("Shown", id=int, value=(annotation, default))
+    for data in (model(id=1), {"id": 1}):
+        assert sent(model, data) == {"id": 1, "value": default}
+
+
+@pytest.mark.parametrize("kind", [AfterValidator, PlainSerializer])
+def test_a_default_that_the_application_would_change_is_refused(kind):
+    model = create_model("Shown", price=(Annotated[Decimal, kind(lambda euros: euros * 100)], 5))
+    with pytest.raises(InvalidEventError, match="would change again"):
+        sent(model, model())
 
 
 def test_sets_computed_fields_and_unvalidated_defaults_are_no_change():

@@ -2,12 +2,14 @@
 
 import json
 import types
+import uuid
 from typing import Annotated, Any, Literal, Optional
 
 import msgspec
 import pytest
 import sqlalchemy
 import sqlmodel
+from django.db.models import Manager
 from django.utils.functional import SimpleLazyObject
 from pydantic import (
     AliasPath,
@@ -140,6 +142,38 @@ def test_an_object_with_slots_or_behind_a_proxy_is_a_row(data):
 
     assert sent(create_model("Said", author=Contact), {"author": data}) == {"author": {"email": "h***"}}
     assert sent(Shy, data) == {"email": ""}
+
+
+def test_a_uuid_is_not_a_row_although_it_has_slots():
+    with pytest.raises(InvalidEventError, match="valid dictionary"):
+        sent(create_model("Change", nickname=(str | None, None)), uuid.UUID(int=1))
+
+
+class Contacts(Manager):
+    def all(self):
+        return [row(email="public"), row(email=SECRET)]
+
+
+def only_public(contacts):
+    return [{"email": "public"}] if isinstance(contacts, Manager) else contacts
+
+
+def test_a_validator_that_filters_a_django_manager_still_gets_it():
+    listed = create_model("Listed", email=str)
+    plain = create_model("Plain", name=Annotated[str, BeforeValidator(str)], contacts=list[listed])
+    by_field = create_model("ByField", contacts=Annotated[list[listed], BeforeValidator(only_public)])
+
+    def filtered(values):
+        return values | {"contacts": only_public(values["contacts"])}
+
+    class ByModel(plain):
+        _filter = model_validator(mode="before")(filtered)
+
+    user = row(name="ann", contacts=Contacts())
+    assert len(sent(plain, user)["contacts"]) == 2
+    for model in (by_field, ByModel, Annotated[plain, BeforeValidator(filtered)]):
+        assert sent(model, user)["contacts"] == [{"email": "public"}]
+        assert sent(create_model("Said", by=model), {"by": user})["by"]["contacts"] == [{"email": "public"}]
 
 
 @pytest.mark.parametrize("default", [..., ""])

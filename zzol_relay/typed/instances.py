@@ -35,37 +35,43 @@ class Conversion:
         self.whole: dict[int, object] = {}
         """What ``as_input`` has made of each instance and row, by ``id()``."""
 
-    def as_input(self, shape: Shape, value: Any) -> Any:
-        """Return the input for validation, in which each row has become a dict."""
+    def as_input(self, shape: Shape, value: Any, *, is_raw: bool = False) -> Any:
+        """Return the input for validation, in which each row has become a dict.
+
+        ``is_raw`` means that a validator of the application gets the result before Pydantic does.
+        """
         if type(value) in _SCALARS:
             return value
         if shape.is_plain and not is_model(value):
             return _copied(value) if self._shapes.may_change_input else value
+        is_raw = is_raw or self._shapes.reads_raw_root
         shape = shape.of_input
         if type(value) is dict or isinstance(value, Mapping):
-            return self._mapping_as_input(shape, value)
+            return self._mapping_as_input(shape, value, is_raw=is_raw)
         if is_object(value) or (shape.takes_only_records and has_attributes(value)):
-            result = self._object_as_input(shape, value)
+            result = self._object_as_input(shape, value, is_raw=is_raw)
             return self.whole.setdefault(id(result), result)
-        if shape.items.records and isinstance(value, getattr(sys.modules.get("django.db.models"), "Manager", ())):
-            value = value.all()  # type: ignore[union-attr]
+        # Such a validator keeps getting Django's manager, because it may be there to filter out private rows.
+        if shape.items.records and not is_raw and _is_django_manager(value):
+            value = value.all()
         is_lazy = bool(shape.arrays) and isinstance(value, Iterable) and not isinstance(value, str | bytes | bytearray)
         if isinstance(value, COLLECTIONS) or is_lazy:
-            items = [self.as_input(shape.item(index), each) for index, each in enumerate(value)]
+            items = [self.as_input(shape.item(index), each, is_raw=is_raw) for index, each in enumerate(value)]
             keeps_type = isinstance(value, tuple) or (isinstance(value, COLLECTIONS) and not shape.items.records)
             return _like(value, items) if keeps_type else items
         return value
 
-    def _mapping_as_input(self, shape: Shape, value: Mapping[Any, Any]) -> dict[Any, Any]:
+    def _mapping_as_input(self, shape: Shape, value: Mapping[Any, Any], *, is_raw: bool) -> dict[Any, Any]:
         result = dict(value)
         for key, each in value.items():
             if type(each) not in _SCALARS:
-                result[key] = self.as_input(shape.nested.get(key, shape.values), each)
+                inner = shape.nested.get(key, shape.values)
+                result[key] = self.as_input(inner, each, is_raw=is_raw or key in shape.raw_keys)
         for key in shape.reserved:
             result.pop(key, None)
         return result
 
-    def _object_as_input(self, shape: Shape, value: Any) -> Any:
+    def _object_as_input(self, shape: Shape, value: Any, *, is_raw: bool) -> Any:
         record = shape.record_of(value)
         if record is not None and (type(value) is record.cls or not is_mapped(value)):
             if own_dump_methods(record.cls):
@@ -79,13 +85,13 @@ class Conversion:
             return self._validated(record.shapes.of([record.node]), value)
         if is_model(value) and (own := own_record(value.__class__)) and own.is_root:
             check_root_model(own, shape.records)
-            return self.as_input(shape, value.root)
+            return self.as_input(shape, value.root, is_raw=is_raw)
         if not shape.records:
             return value
         values: dict[str, Any] = {}
         for each in candidates(value, shape.records):
             values |= read_row(value, each)
-        return self._mapping_as_input(shape, values)
+        return self._mapping_as_input(shape, values, is_raw=is_raw)
 
     def has_undeclared_object(self, value: Any) -> bool:
         """Return whether ``as_input`` has left an object in place because no class is declared for it."""
@@ -197,6 +203,10 @@ def _exact_copy(record: Record, value: Any, changes: dict[str, Any]) -> Any:
         extras = {key: changes.get(key, each) for key, each in (value.model_extra or {}).items()}
         object.__setattr__(result, "__pydantic_extra__", extras if record.allows_extra else None)
     return result
+
+
+def _is_django_manager(value: object) -> bool:
+    return isinstance(value, getattr(sys.modules.get("django.db.models"), "Manager", ()))
 
 
 def _copied(value: Any) -> Any:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from zzol_relay.base.events.pydantic_models import COLLECTIONS
 from zzol_relay.typed.row_masks import class_rules, own_record
-from zzol_relay.typed.shapes import Shape
+from zzol_relay.typed.shapes import Record, Shape
 
 
 class Dump(NamedTuple):
@@ -45,10 +45,21 @@ def changed_field(first: Dump, second: Dump, where: str) -> str | None:
     if record is None and firsts.keys() != seconds.keys():
         return where
     names = {key: f"{record.cls.__name__}.{name}" for name, key in record.sent.items()} if record else {}
+    ignored = record.computed_keys | _converted_defaults(record, firsts, seconds) if record else ()
     # A field that exclude_if has left out is read as its default, as an excluded field is.
-    keys = [key for key in firsts if record is None or key not in record.computed_keys]
+    keys = [key for key in firsts if key not in ignored]
     changes = (changed_field(firsts[key], seconds.get(key, Dump(None, None)), names.get(key, where)) for key in keys)
     return next(filter(None, changes), None)
+
+
+def _converted_defaults(record: Record, firsts: dict[Any, Dump], seconds: dict[Any, Dump]) -> set[str]:
+    """Pydantic doesn't validate a default, so one such as ``rate: Decimal = 0.1`` gets its type only when read."""
+    return {
+        key
+        for key, default in record.plain_defaults.items()
+        if key in firsts and key in seconds
+        if firsts[key].source is default and type(seconds[key].source) is not type(default)
+    }
 
 
 def _parts(dump: Dump) -> dict[Any, Dump]:

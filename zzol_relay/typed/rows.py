@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import functools
+import sys
 from collections.abc import Iterable, Sequence
 from enum import Enum
 from typing import Any
@@ -39,7 +40,9 @@ def has_attributes(value: object) -> bool:
         return hasattr(value, "_fields")
     # A proxy, such as Django's request.user, is iterable itself, but reports the class of the object that it wraps.
     cls = value.__class__
-    return (cls.__dictoffset__ != 0 or hasattr(cls, "__slots__")) and not issubclass(cls, Iterable | Enum | type)
+    # The standard library's classes with slots are single values, such as a UUID or a path.
+    has_slots = hasattr(cls, "__slots__") and cls.__module__.partition(".")[0] not in sys.stdlib_module_names
+    return (cls.__dictoffset__ != 0 or has_slots) and not issubclass(cls, Iterable | Enum | type)
 
 
 def candidates(row: object, records: Sequence[Record]) -> list[Record]:

@@ -86,6 +86,15 @@ class Record:
         return {name for name in self.sent if any(map(has_custom_serializer, self.nodes_of(name)))}
 
     @cached_property
+    def plain_defaults(self) -> dict[str, Any]:
+        """The constant defaults of the fields that only Pydantic reads and writes, by their keys in JSON."""
+        if self.reads_raw_input:
+            return {}
+        names = [name for name in self.sent if not any(map(_runs_validator, self.nodes_of(name)))]
+        schemas = {self.sent[name]: self.fields[name]["schema"] for name in names if name not in self.serialized}
+        return {key: schema["default"] for key, schema in schemas.items() if "default" in schema}
+
+    @cached_property
     def omissible(self) -> dict[str, Any]:
         """If this model is a partial update, the constant default of each field that isn't a tag."""
         if self.is_root or not is_model_class(self.cls) or any(map(is_required, self.fields.values())):
@@ -219,6 +228,17 @@ class Shape:
         return {key: self._shapes.of(each) for key, each in forms.items()}
 
     @cached_property
+    def raw_keys(self) -> set[str]:
+        """The input keys whose values a validator of the application gets before Pydantic does."""
+        return {
+            key
+            for record in self.records
+            for name, keys in record.keys.items()
+            if record.reads_raw_input or any(map(_gets_raw_input, record.nodes_of(name)))
+            for key in keys
+        }
+
+    @cached_property
     def reserved(self) -> set[str]:
         read = {key for record in self.records for keys in record.keys.values() for key in keys}
         return {key for record in self.records if record.allows_extra for key in record.reserved} - read
@@ -245,6 +265,8 @@ class Shapes:
         self.records = [self.record(each) for each in nodes if each["type"] in CLASS_KINDS]
         self.may_change_input = any(map(_gets_raw_input, nodes)) or any(each.reads_raw_input for each in self.records)
         """Whether application code gets values before Pydantic has copied them."""
+        outermost = walk(core_schema, self.definitions, skip=lambda node: node["type"] in CLASS_KINDS)
+        self.reads_raw_root = any(map(_gets_raw_input, outermost))
 
     def of(self, nodes: Iterable[Schema]) -> Shape:
         forms = {id(form): form for form in self._forms(nodes)}
@@ -282,9 +304,12 @@ class Shapes:
         return wrapped_by(node) or ([] if is_custom_type else [_ANY])
 
 
+def _runs_validator(node: Schema) -> bool:
+    return node["type"].startswith("function-") and not is_from_library(node["function"]["function"])
+
+
 def _gets_raw_input(node: Schema) -> bool:
-    is_early = node["type"] in ("function-before", "function-wrap", "function-plain")
-    return is_early and not is_from_library(node["function"]["function"])
+    return node["type"] != "function-after" and _runs_validator(node)
 
 
 def _is_base_model(cls: object) -> bool:
