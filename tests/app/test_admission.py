@@ -8,10 +8,11 @@ import shutil
 import sqlite3
 import time
 from contextlib import closing
+from datetime import timedelta
 from unittest import mock
 
 import pytest
-from sqlalchemy import create_engine
+from sqlalchemy import create_engine, event, select
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.pool import NullPool
 
@@ -88,9 +89,9 @@ def listed(client):
 def conflict(relay):
     """The relay's refusal, once it has checked again a few times."""
     announced(relay)
-    return " ".join(
-        problem for problem in (*relay.health().problems, *relay.health().reasons) if "key_prefix" in problem
-    )
+    health = relay.health()
+    # The circuit breaker repeats a refusal for a moment after it has ended.
+    return " ".join(each for each in (*health.problems, *health.reasons) if each.startswith("the database "))
 
 
 def start_in_request(relay):
@@ -259,7 +260,51 @@ def test_a_copy_keeps_waiting_after_an_outage_of_both_databases(live, production
         assert process_of(relay).deployment.admission.refusal
 
 
+def test_a_refused_database_keeps_waiting_once_a_dump_is_loaded(live, production, databases, relay_on):
+    relay = start_in_request(relay_on(databases("staging"), start=False))
+    assert "another deployment" in conflict(relay)
+    databases("staging", copy_of=production)
+    assert "copy of" in conflict(relay)
+
+
+@pytest.mark.release
+def test_a_refused_database_keeps_waiting_while_a_dump_is_loading(live, databases, relay_on):
+    """A dump has the events before the deployment ID."""
+    staging = databases("staging")
+    relay = start_in_request(relay_on(staging, start=False))
+    record(relay, staging)
+    execute(staging, "UPDATE zzol_outbox_event SET status = 'PUBLISHED'")
+    assert "another deployment" in conflict(relay)
+
+
+@pytest.mark.release
+def test_a_copy_keeps_waiting_once_a_newer_dump_is_loaded(live, production, databases, relay_on):
+    staging = databases("staging", copy_of=production)
+    beats = TABLES.instance
+
+    def load_dump(age):
+        with production.connect() as source, staging.begin() as target:
+            process, beat_at = source.execute(select(beats.c.instance_id, beats.c.beat_at)).one()
+            target.execute(beats.update().where(beats.c.instance_id == process).values(beat_at=beat_at - age))
+
+    load_dump(timedelta(hours=8))
+    relay = relay_on(staging)
+    assert conflict(relay)
+    load_dump(timedelta(minutes=1))
+    assert conflict(relay)
+
+
 # What goes on
+
+
+@ON_ONE_DATABASE
+@pytest.mark.usefixtures("relay_tables")
+def test_the_proxysql_rule_in_the_manual_sends_the_location_query_to_the_writer(engine, relay_on):
+    relay = relay_on(engine, start=False)
+    statements = []
+    event.listen(process_of(relay).database.engine, "before_cursor_execute", lambda *args: statements.append(args[2]))
+    relay.start()
+    assert {"zzol_" in each for each in statements if "@@hostname" in each} == {True}
 
 
 def test_one_database_under_two_names(live, production, tmp_path, relay_on, redis_client, caplog):

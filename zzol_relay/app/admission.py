@@ -19,7 +19,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import closing
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from zzol_relay.base.context import ProcessContext
 from zzol_relay.base.database.identity import read_beats, read_identity
@@ -29,6 +29,7 @@ from zzol_relay.base.deployment.redis.deployments import (
     deployments_key,
     read_deployments,
 )
+from zzol_relay.base.deployment.sql.instances import heartbeat_timeout
 from zzol_relay.base.deployment.sql.usage import has_checked_shards, has_delivered, read_stream_keys
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.log import get_logger
@@ -73,7 +74,9 @@ class Admission:
         self._lock = threading.Lock()
         self._streams: Collection[str] = ()
         self._may_block: Callable[[], bool] = lambda: False
-        self._first_beats: dict[str, datetime] | None = None
+        self._first_beats: dict[str, datetime] = {}
+        self._was_established: dict[str, bool] = {}
+        """The first answer for each deployment ID. A dump that is being loaded shows its events before its ID."""
         self._running: dict[tuple[str, str, str], tuple[Deployment, float]] = {}
         """The deployments that count as running, each with the ``time.monotonic()`` value at which that ends."""
         self._read_at = 0.0
@@ -131,14 +134,14 @@ class Admission:
         state = TimelineStore(self._database, self._settings).read(with_shards=False)
         timeline = state.timeline.value
         is_original = timeline is not None and timeline.was_saved_in(state.identity)
-        is_established = self._is_established(state)
+        if own_id not in self._was_established:
+            self._was_established[own_id] = self._is_established(state)
+        is_established = self._was_established[own_id]
         if is_original and is_established:
             self._set_refusal("")
             self.is_pending = False
             return
-        beats = read_beats(self._database)
-        if self._first_beats is None:
-            self._first_beats = beats
+        beating = self._read_beating()
         listed, running = self._read_deployments()
 
         ours = [each for each in listed if each.id == own_id or each.database == location]
@@ -156,8 +159,7 @@ class Admission:
 
         originals = [] if is_original else [each for each in running if each.id == own_id and each.database != location]
         for other in originals:
-            # A deleted heartbeat proves nothing, because our own processes delete old ones.
-            if beats.get(other.process) in (None, self._first_beats.get(other.process)):
+            if other.process not in beating:
                 self._set_refusal(_why_copy(location, other))
                 return
 
@@ -180,6 +182,16 @@ class Admission:
         named = state.redis.value
         has_used_this_redis = named is not None and self._is_current_redis(named)
         return has_used_this_redis and has_checked_shards(self._database, self._settings.key_prefix)
+
+    def _read_beating(self) -> set[str]:
+        """Return the processes whose heartbeat has advanced in our database since we first saw it, and is recent.
+
+        A heartbeat that is only new or newer may have come with a dump.
+        """
+        beats = read_beats(self._database)
+        self._first_beats = {process: self._first_beats.get(process, at) for process, at in beats.items()}
+        oldest = self._database.now() - timedelta(seconds=heartbeat_timeout(self._settings.heartbeat_interval))
+        return {process for process, at in beats.items() if at != self._first_beats[process] and at > oldest}
 
     def _read_deployments(self) -> tuple[Sequence[Deployment], Sequence[Deployment]]:
         """Return the listed deployments, and the running ones among them. Raises ``BrokerUnavailableError``.

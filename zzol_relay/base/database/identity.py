@@ -24,6 +24,8 @@ def read_identity(database: Database, *, create: bool) -> tuple[str, str]:
     """
     t = database.tables.lease
     chosen = select(t.c.holder).where(t.c.name == DEPLOYMENT)
+    # The label matches the ProxySQL rule that sends the relay's queries to the writer.
+    where = text("SELECT DATABASE() AS zzol_database, @@hostname, @@port")
 
     def work(connection: Connection) -> tuple[str, str]:
         found = connection.execute(chosen).scalar()
@@ -33,7 +35,7 @@ def read_identity(database: Database, *, create: bool) -> tuple[str, str]:
             found = connection.execute(chosen).scalar()
         location = database.url.database
         if not database.is_sqlite:
-            name, host, port = connection.execute(text("SELECT DATABASE(), @@hostname, @@port")).one()
+            name, host, port = connection.execute(where).one()
             location = f"{t.schema or name} on {host}:{port}"
         return bytes(found or b"").hex(), f"{location} (tables {database.tables.prefix}*)"
 

@@ -114,7 +114,8 @@ class TimelineStore:
             }
         # Check the server as well as the version, because a failover since the read may have left the row unchanged.
         is_same_server = and_(server["server"] == bindparam("server"), server["started"] == bindparam("started"))
-        self._is_same_server = select(is_same_server)
+        # The label matches the ProxySQL rule that sends the relay's queries to the writer.
+        self._is_same_server = select(is_same_server.label("zzol_is_same_server"))
         self._swap = update(t).where(t.c.name == bindparam("row"), t.c.holder == bindparam("version"), is_same_server)
         self._swap_with_time = self._swap.values(last_run_at=utc_now())
         self._state = select(
