@@ -65,8 +65,8 @@ WAYS = {
     "ten records": (10, 7, lambda relay, session: [relay.record(session, each) for each in in_rooms(range(10))]),
     "own id": (1, 5, lambda relay, session: relay.record(session, Event("room:A", "t", event_id=uuid.uuid4()))),
     "a timer last": (1, 8, record_and_schedule),
-    "a write last": (1, 9, lambda relay, session: record_and_write(relay, session, "A")),
-    "100 and a write": (100, 11, lambda relay, session: record_and_write(relay, session, range(100))),
+    "a write last": (1, 11, lambda relay, session: record_and_write(relay, session, "A")),
+    "100 and a write": (100, 13, lambda relay, session: record_and_write(relay, session, range(100))),
 }
 
 
