@@ -19,7 +19,7 @@ ON_MYSQLDB = pytest.mark.parametrize("engine_driver", ["mysqldb"], indirect=True
 
 @pytest.fixture
 def relay(engine, make_relay):
-    execute(engine, "CREATE TABLE note (id BIGINT UNSIGNED AUTO_INCREMENT PRIMARY KEY)")
+    execute(engine, "CREATE TABLE note (id BIGINT AUTO_INCREMENT PRIMARY KEY)")
     return make_relay(engine, worker=False)
 
 

@@ -88,7 +88,7 @@ def test_a_listener_does_not_deadlock_with_the_rows_of_the_application(relay, en
 def test_the_events_keep_their_order_without_those_rolled_back(relay, engine, make_relay, request, kind, redis_client):
     if kind == "sqlite":
         engine = request.getfixturevalue("sqlite_engine")
-        relay = make_relay(engine, worker=False, commit_wait=9, poller_delay=10)
+        relay = make_relay(engine, worker=False, commit_wait=9, poller_delay=10, source="sqlite")
 
     def work(target):
         data = ["then"]

@@ -149,6 +149,15 @@ def test_record_now_does_not_reread_the_events_that_it_has_written(producer, eng
 
 
 @ON_ONE_DATABASE
+def test_events_that_were_staged_together_survive_the_early_writing_of_the_first(producer, engine):
+    with Session(engine) as session, session.begin():
+        producer.record_all(session, [Event(f"room:{key}", "t") for key in "ABC"])
+        session.execute(WRITE)
+        producer.record_now(session, "room:A", "t")
+    assert sorted(outbox_rows(engine, "channel")) == [("room:A",), ("room:A",), ("room:B",), ("room:C",)]
+
+
+@ON_ONE_DATABASE
 def test_events_that_a_procedure_commits_keep_their_order(producer, engine, worker):
     execute(engine, "CREATE PROCEDURE save() COMMIT")
     with Session(engine) as session:

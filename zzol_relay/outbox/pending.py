@@ -28,11 +28,11 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from zzol_relay.base.database.connections.before_command import CommandHook, Work
 from zzol_relay.base.database.connections.errors import error_code, is_missing_savepoint
-from zzol_relay.base.database.connections.statement_effects import Effect, effect_of, savepoint_to_undo
+from zzol_relay.base.database.connections.statement_effects import Effect, effect_of, may_undo_part, savepoint_to_undo
 from zzol_relay.base.errors import RecordingError
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.repeated_ids import repeated_id
-from zzol_relay.outbox.sql.staging import Staged, StagingStore
+from zzol_relay.outbox.sql.staging import StagedEvent, StagingStore
 
 _DEADLOCK = 1213
 _WAITING = "is already waiting for this transaction's commit; an event is recorded once"
@@ -87,13 +87,18 @@ class PendingEvents:
         self._held_ids: set[uuid.UUID] = set()
         self._session_id: int | None = None
         """The connection's ID when the first held event arrived. A reconnect rolls back without sending a command."""
-        self._staged = Staged()
+        self._staged: dict[uuid.UUID, StagedEvent] = {}
+        """In the order of recording. Their rows may have been rolled back since."""
+        self._by_channel: dict[str, list[StagedEvent]] | None = None
+        """The staged events, except those that are known to have no row. It's built when needed."""
+        self._without_row_id: list[StagedEvent] = []
+        """The events of multi-row INSERTs whose row IDs haven't been looked up."""
         self._failure: str | None = None
         """Why an event may be missing, in which case the transaction must not commit."""
 
     @property
     def has_work(self) -> bool:
-        return bool(self._held or self._staged.events or self._failure)
+        return bool(self._held or self._staged or self._failure)
 
     @property
     def is_sending(self) -> bool:
@@ -143,23 +148,30 @@ class PendingEvents:
         self._held_ids.update(row.event_id for row in rows)
 
     def stage(self, connection: Connection, rows: Sequence[OutgoingEvent]) -> None:
-        self._staging.add(connection, rows, self._staged)
+        for staged in self._staging.add(connection, rows):
+            # An earlier event with this ID must have been rolled back. Remove it so that the new event goes last.
+            self.forget(staged.row.event_id)
+            self._staged[staged.row.event_id] = staged
+            if staged.row_id is None:
+                self._without_row_id.append(staged)
+            if self._by_channel is not None:
+                self._by_channel.setdefault(staged.row.event.channel, []).append(staged)
 
     def forget(self, event_id: uuid.UUID) -> None:
         """Forget a staged event that is known to be rolled back."""
-        self._staged.events.pop(event_id, None)
+        self._staged.pop(event_id, None)
 
     def may_have(self, event_id: uuid.UUID) -> bool:
-        return event_id in self._held_ids or event_id in self._staged.events
+        return event_id in self._held_ids or event_id in self._staged
 
     def has_channel(self, connection: Connection, channel: str) -> bool:
         is_held = any(row.event.channel == channel for row in self._held)
-        return is_held or bool(self._staging.survivors_in(connection, self._staged, [channel]))
+        return is_held or bool(self._staged_in(connection, [channel]))
 
     def refuse_repeats(self, connection: Connection, event_ids: Sequence[uuid.UUID]) -> None:
         """Raise ``InvalidEventError`` if an ID is given twice, or belongs to a pending event."""
         taken = set()
-        if staged := [self._staged.events[each] for each in event_ids if each in self._staged.events]:
+        if staged := [self._staged[each] for each in event_ids if each in self._staged]:
             taken = {each.row.event_id for each in self._staging.survivors_so_far(connection, staged)}
         for event_id in event_ids:
             if event_id in taken or event_id in self._held_ids:
@@ -170,31 +182,39 @@ class PendingEvents:
         """Remove and return these channels' events, for the caller to write before the commit."""
         held = self._take_held(channels)
         self._refuse_if_failed()
-        # Remember the staged ones, because rolling back to a savepoint could bring their rows back.
-        return self._staging.take(connection, self._staging.survivors_in(connection, self._staged, channels)) + held
+        survivors = self._staged_in(connection, channels)
+        # Keep them in ``_staged``, because rolling back to a savepoint could bring their rows back.
+        for channel in channels:
+            (self._by_channel or {}).pop(channel, None)
+        return self._staging.take(connection, survivors) + held
 
     def take_all(self, connection: Connection, *, may_go_on: bool = False) -> list[OutgoingEvent]:
         """Remove and return the events that haven't been rolled back, for the caller to write and then commit."""
         held = self._take_held()
         self._refuse_if_failed()
-        if not self._staged.events:
+        if not self._staged:
             return held
-        staged = list(self._staged.events.values())
+        staged = list(self._staged.values())
+        self._by_channel = None
+        self._without_row_id = []
         if not may_go_on:
-            self._staged = Staged()
+            self._staged = {}
         return self._staging.take(connection, self._staging.survivors(connection, staged)) + held
 
     def roll_back(self) -> None:
         """Forget the events, because the whole transaction is about to be rolled back."""
         self._held = []
         self._held_ids = set()
-        self._staged = Staged()
+        self._staged = {}
+        self._without_row_id = []
         self._stop_listening()
 
     def before_command(self, sql: str | bytes) -> Work | None:
         # Never miss the driver's rollback(), even if an interruption has left the context variable set.
         if self.is_sending and not (isinstance(sql, str) and sql == "ROLLBACK"):
             return None
+        if self._by_channel is not None and may_undo_part(sql):
+            self._by_channel = None
         effect = effect_of(sql)
         if effect is Effect.NONE:
             return None
@@ -270,6 +290,21 @@ class PendingEvents:
         # After a failure, staging could create ghosts: the events' changes may have been rolled back.
         return [] if self._failure else taken
 
+    def _staged_in(self, connection: Connection, channels: Collection[str]) -> list[StagedEvent]:
+        # Without a hook, we wouldn't notice a rollback that brings rows back.
+        if self._by_channel is None or self._hook is None:
+            self._by_channel = {}
+            for each in self._staged.values():
+                self._by_channel.setdefault(each.row.event.channel, []).append(each)
+        staged = [each for channel in channels for each in self._by_channel.get(channel, ())]
+        if not staged:
+            return []
+        if self._without_row_id:
+            # The IDs can only be found while the first row of each INSERT exists, which the caller may now delete.
+            self._staging.survivors_so_far(connection, self._without_row_id)
+            self._without_row_id = []
+        return self._staging.survivors_so_far(connection, staged)
+
     def _refuse_if_failed(self) -> None:
         if self._failure is not None:
             raise RecordingError(
@@ -287,4 +322,5 @@ class PendingEvents:
         if self._hook is not None:
             self._hook.remove(self)
         self._hook = None
+        self._by_channel = None
         self.last_command = None

@@ -15,6 +15,6 @@ def seconds_since_last_timer(database: Database) -> float:
     c = database.tables.scheduled.c
     last_ended = select(seconds_since(func.max(c.ended_at)))
     # Named timers have negative row IDs. Each overwrites the row of the one before it, including its end time.
-    last_named = select(seconds_since(func.max(c.created_at))).where(c.id < 0, c.name.is_not(None))
+    last_named = select(seconds_since(func.max(c.created_at))).where(c.id < 0)
     (ages,) = database.read("loadtest", select(last_ended.scalar_subquery(), last_named.scalar_subquery()))
     return min((float(age) for age in ages if age is not None), default=math.inf)

@@ -8,20 +8,17 @@ commit, the surviving rows are deleted and their events are recorded.
 A staged row is a valid scheduled event that is already due. If a stored procedure commits without the relay's
 knowledge, the ``scheduled`` job records the event, so nothing is lost.
 
-On MySQL, we choose the rows' IDs, because generating one would change the application's ``LAST_INSERT_ID()``. They
-rise with the time, like generated ones, because deleting the first row of a page also locks the gap before it.
+The table generates the rows' IDs, although restoring ``LAST_INSERT_ID()`` then costs two statements. Only a row at the
+end of the table is sure to avoid the gaps that InnoDB locks at page boundaries for other transactions.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import secrets
-import time
 import uuid
-from collections.abc import Callable, Collection, Sequence
-from typing import Any
+from collections.abc import Collection, Sequence
 
-from sqlalchemy import Connection, select
+from sqlalchemy import Connection
 from sqlalchemy.exc import IntegrityError, StatementError
 
 from zzol_relay.base.batches import batched
@@ -34,49 +31,21 @@ from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.errors import RecordingError
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.repeated_ids import IN_OUTBOX, repeated_id
-from zzol_relay.outbox.scheduled.sql.store import MIN_TIMER_ID, scheduled_values
+from zzol_relay.outbox.scheduled.sql.store import scheduled_values
+from zzol_relay.outbox.sql.insert_id import keeping_insert_id
 from zzol_relay.outbox.sql.prepared import PreparedSql
 from zzol_relay.outbox.sql.writer import OutboxWriter
-
-_TIME_BITS = 36
-_RANDOM_BITS = 26
-"""A row ID is the time in microseconds, which wraps after 19 hours, followed by random bits."""
-_MAX_ROWS_PER_TRANSACTION = 2**32
-_MIN_ROW_ID = MIN_TIMER_ID - _MAX_ROWS_PER_TRANSACTION - 2 ** (_TIME_BITS + _RANDOM_BITS)
 
 
 @dataclasses.dataclass(slots=True)
 class StagedEvent:
     row: OutgoingEvent
-    row_id: int
+    row_id: int | None
+    """The ID of the staged row. After a multi-row INSERT, only the first row's ID is known until ``survivors`` runs."""
+    first: StagedEvent | None = None
+    """The first event of that INSERT."""
     was_taken: bool = False
     """Whether we have deleted the row. Rolling back to a savepoint can bring it back."""
-
-
-@dataclasses.dataclass(slots=True)
-class Staged:
-    """What one transaction has staged. The rows may have been rolled back since."""
-
-    events: dict[uuid.UUID, StagedEvent] = dataclasses.field(default_factory=dict)
-    """In the order of recording."""
-    row_ids: dict[str, range] = dataclasses.field(default_factory=dict)
-    """For each channel, a range that includes the IDs of all its rows."""
-    last_row_id: int = _MIN_ROW_ID
-
-    def next_row_id(self) -> int:
-        now = time.time_ns() // 1000 % 2**_TIME_BITS
-        # Don't use ``random``, which the application may have seeded.
-        row_id = _MIN_ROW_ID + (now << _RANDOM_BITS) + secrets.randbits(_RANDOM_BITS)
-        # The IDs are the order of the events, even if the clock goes back.
-        self.last_row_id = max(row_id, self.last_row_id + 1)
-        return self.last_row_id
-
-    def add(self, row: OutgoingEvent, row_id: int) -> None:
-        # An earlier event with this ID must have been rolled back. Remove it so that the new event goes last.
-        self.events.pop(row.event_id, None)
-        self.events[row.event_id] = StagedEvent(row, row_id)
-        known = self.row_ids.get(row.event.channel, range(row_id, row_id))
-        self.row_ids[row.event.channel] = range(min(known.start, row_id), max(known.stop, row_id + 1))
 
 
 class StagingStore:
@@ -108,20 +77,17 @@ class StagingStore:
             raise repeated_id(next(iter(committed)), IN_OUTBOX)
         return False
 
-    def add(self, connection: Connection, rows: Sequence[OutgoingEvent], staged: Staged) -> None:
+    def add(self, connection: Connection, rows: Sequence[OutgoingEvent]) -> list[StagedEvent]:
         """Stage events that already have their IDs and timestamps."""
-        for group in self._writer.groups(connection, rows):
-            values = [scheduled_values(row) for row in group]
-            if connection.dialect.name == "sqlite":
-                # SQLite would number the next timer after a row ID of our choice.
-                staged.add(group[0], self._insert_group(connection, group, values))
-                continue
-            for row, its_values in zip(group, values, strict=True):
-                its_values["id"] = staged.next_row_id()
-                staged.add(row, its_values["id"])
-            self._insert_group(connection, group, values)
+        staged = []
+        with keeping_insert_id(connection):
+            for group in self._writer.groups(connection, rows):
+                first = StagedEvent(group[0], self._insert_group(connection, group))
+                staged += [first, *(StagedEvent(row, None, first) for row in group[1:])]
+        return staged
 
-    def _insert_group(self, connection: Connection, rows: Sequence[OutgoingEvent], values: list[dict[str, Any]]) -> int:
+    def _insert_group(self, connection: Connection, rows: Sequence[OutgoingEvent]) -> int:
+        values = [scheduled_values(row) for row in rows]
         try:
             if len(rows) == 1:
                 reply = self._insert.execute(connection, values[0], row_locks_only(connection))
@@ -146,34 +112,20 @@ class StagingStore:
         return self._survivors(connection, staged)
 
     def _survivors(self, connection: Connection, staged: Sequence[StagedEvent]) -> list[StagedEvent]:
-        found = self._row_ids(connection, staged)
+        firsts = [each.first for each in staged if each.row_id is None and each.first is not None]
+        found = self._row_ids(connection, [*staged, *firsts])
+        for each in staged:
+            # An INSERT is atomic, so if its first row survived, all of its rows did.
+            if each.row_id is None and each.first and found.get(each.first.row.event_id) == each.first.row_id:
+                each.row_id = found.get(each.row.event_id)
         # The row ID must match too, because any transaction may have reused the event ID after a rollback.
-        return [each for each in staged if found.get(each.row.event_id) == each.row_id]
+        return [each for each in staged if each.row_id is not None and found.get(each.row.event_id) == each.row_id]
 
     def survivors_so_far(self, connection: Connection, staged: Sequence[StagedEvent]) -> list[StagedEvent]:
         """Like ``survivors``, but leave the transaction's snapshot alone."""
-        return self._look_up(connection, lambda own: self._survivors(own, staged))
-
-    def survivors_in(self, connection: Connection, staged: Staged, channels: Collection[str]) -> list[StagedEvent]:
-        """Like ``survivors_so_far``, for all events of these channels. It reads only the rows that still exist."""
-        wanted = [channel for channel in channels if channel in staged.row_ids]
-        c = self._table.c
-
-        def read(own: Connection) -> list[StagedEvent]:
-            survivors = []
-            for channel in wanted:
-                ids = staged.row_ids[channel]
-                in_range = select(c.id, c.event_id).where(c.id.between(ids[0], ids[-1]), c.channel == channel)
-                for row in own.execute(in_range.order_by(c.id).limit(len(ids))):
-                    each = staged.events.get(uuid.UUID(bytes=bytes(row.event_id)))
-                    if each is not None and each.row_id == row.id:
-                        survivors.append(each)
-            return survivors
-
-        return self._look_up(connection, read) if wanted else []
-
-    def _look_up(self, connection: Connection, read: Callable[[Connection], list[StagedEvent]]) -> list[StagedEvent]:
-        return read(connection) if self._lookups is None else self._lookups.read(connection, read, "READ UNCOMMITTED")
+        if self._lookups is None:
+            return self._survivors(connection, staged)
+        return self._lookups.read(connection, lambda own: self._survivors(own, staged), "READ UNCOMMITTED")
 
     def take(self, connection: Connection, survivors: Sequence[StagedEvent]) -> list[OutgoingEvent]:
         """Delete the rows, and return copies of the events that were still staged.
@@ -198,7 +150,7 @@ class StagingStore:
         return [dataclasses.replace(each.row) for each in survivors]
 
     def _row_ids(self, connection: Connection, staged: Sequence[StagedEvent]) -> dict[uuid.UUID, int]:
-        return self._writer.row_ids(connection, [each.row.event_id for each in staged], self._table)
+        return self._writer.row_ids(connection, list({each.row.event_id: None for each in staged}), self._table)
 
     def _delete_sql(self, connection: Connection, staged: Sequence[StagedEvent]) -> str:
         table = connection.dialect.identifier_preparer.format_table(self._table)

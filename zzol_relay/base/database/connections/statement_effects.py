@@ -63,6 +63,7 @@ _ORDINARY = re.compile(rf"{_PREFIX} (?:SELECT|INSERT|UPDATE|DELETE|REPLACE|WITH)
 _MAY_SET_LEVEL = re.compile(rb"ISOLATION | AUTOCOMMIT | \b (?:CALL|EXECUTE) \b", _FLAGS)
 """A procedure or a prepared statement can set the level too."""
 _MAY_SET_IDLE_TIMEOUT = re.compile(rb"\b (?:WAIT_TIMEOUT | IDLE_\w+_TIMEOUT | CALL | EXECUTE) \b", _FLAGS)
+_MAY_UNDO_PART = re.compile(rb"\b (?:ROLLBACK|CALL|EXECUTE) \b", _FLAGS)
 _USE = re.compile(rf"{_PREFIX} USE \b".encode(), _FLAGS)
 _RUNS_OTHER_STATEMENTS = re.compile(rb"\b (?:CALL|EXECUTE) \b", _FLAGS)
 # Before Python 3.11.5, a possessive group keeps a failed branch's progress, so the last branch fails without any.
@@ -96,6 +97,11 @@ def savepoint_to_undo(sql: str | bytes) -> str | None:
     """Return the savepoint's name if the text is just one ``ROLLBACK TO SAVEPOINT``, with an ordinary name."""
     found = _ROLLBACK_TO.fullmatch(sql.encode(errors="replace") if isinstance(sql, str) else sql)
     return found[1].decode() if found else None
+
+
+def may_undo_part(sql: str | bytes) -> bool:
+    """Return whether the command may roll back to a savepoint. One without SQL may run a prepared statement."""
+    return not sql or _mentions(_MAY_UNDO_PART, sql)
 
 
 def may_set_level(sql: str | bytes) -> bool:

@@ -28,9 +28,6 @@ from zzol_relay.outbox.scheduled.sql.named import NamedTimers
 from zzol_relay.outbox.sql.insert_id import keeping_insert_id
 from zzol_relay.outbox.sql.prepared import PreparedSql
 
-MIN_TIMER_ID = -(2**60)
-"""The lowest row ID that a named timer can have. Rows below it are staged events."""
-
 
 class ScheduledStore:
     """Reads and writes ``outbox_scheduled``.
@@ -70,9 +67,11 @@ class ScheduledStore:
     def _first_waiting(self, connection: Connection, event_ids: Sequence[uuid.UUID]) -> Any:
         c = self._t.c
         has_id = c.event_id.in_([each.bytes for each in event_ids])
-        waiting = select(c.event_id).where(has_id, c.ended_at.is_(None), c.id >= MIN_TIMER_ID)
+        waiting = select(c.event_id).where(has_id, c.ended_at.is_(None))
         if self._db.lookups is not None:
-            return self._db.lookups.scalar(connection, lambda own: bytes_safe(own).execute(waiting), "READ UNCOMMITTED")
+            # Leave out the events that other transactions have staged, which are due at the moment of their creation.
+            timers = waiting.where(c.due_at > c.created_at)
+            return self._db.lookups.scalar(connection, lambda own: bytes_safe(own).execute(timers), "READ UNCOMMITTED")
         # Take the write lock first. SQLite doesn't wait for it once a transaction has read.
         connection.execute(self._t.update().where(false()).values(ended_at=None))
         return connection.scalar(waiting)
@@ -170,7 +169,8 @@ def _due_times() -> dict[type, ColumnElement[Any]]:
         datetime: bindparam("at", type_=DateTime()),
     }
     # Replace a past due time with the current time, because the wake query only sees rows that became due recently.
-    return {kind: case((due > utc_now(), due), else_=utc_now()) for kind, due in asked.items()}
+    # The extra microsecond tells a timer from a staged event.
+    return {kind: case((due > utc_now(), due), else_=utc_after(literal(1))) for kind, due in asked.items()}
 
 
 def _at_parameter(at: datetime | timedelta) -> tuple[type, int | datetime]:
