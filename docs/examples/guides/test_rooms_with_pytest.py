@@ -1,8 +1,8 @@
 """docs/reference/django-reference.md explains this file."""
 
 import pytest
-from rooms import open_room
 
+from rooms import open_room
 from zzol_relay.django.testing import recorded_events
 
 

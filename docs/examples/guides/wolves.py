@@ -39,7 +39,7 @@ async def on_whisper(member: Member, whisper: Whisper) -> None:
         if member.user not in wolves:
             raise RefusedError("Only living wolves can whisper.")
         message = {"player": member.user, "text": whisper.text}
-        await relay.arecord(session, member.channel, "whispered", {"secrets": dict.fromkeys(wolves, message)})
+        await relay.arecord(session, member.channel, "whispered", {"secrets": {wolf: message for wolf in wolves}})
 
 
 async def kill(session: AsyncSession, village: str, player: str) -> None:
