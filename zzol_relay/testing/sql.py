@@ -20,7 +20,7 @@ from sqlalchemy.pool import PoolProxiedConnection
 from zzol_relay.base.database.connections.binary_values import bytes_safe
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import error_code, is_lock_timeout
-from zzol_relay.base.database.dialect import from_now, utc_now
+from zzol_relay.base.database.dialect import from_now, seconds_since, utc_now
 from zzol_relay.base.database.failed_attempts import is_retrying
 from zzol_relay.base.effective_settings.sql import SETTINGS_ROWS
 from zzol_relay.outbox.ordering import OutgoingEvent
@@ -36,6 +36,8 @@ _GRACE_PERIOD_SECONDS = 5
 """How long another engine's transaction gets to finish before it is killed. A test thread may still be running."""
 _LOCK_TIMEOUT_SECONDS = 50
 """The server's default ``innodb_lock_wait_timeout``."""
+_NO_DELAY = timedelta(microseconds=2)
+"""Anything less counts as no delay, because such a timer is stored as due a microsecond after its creation."""
 
 
 class Timer(NamedTuple):
@@ -50,7 +52,10 @@ def read_timers(database: Database) -> dict[bytes, Timer]:
     c = database.tables.scheduled.c
     waiting = select(c.event_id, c.due_at, c.created_at, utc_now()).where(c.due_at.is_not(None))
     rows = database.read("testing", waiting)
-    return {bytes(id_): Timer(left=due - now, delay=due - created) for id_, due, created, now in rows}
+    return {
+        bytes(id_): Timer(left=due - now, delay=timedelta(0) if due - created < _NO_DELAY else due - created)
+        for id_, due, created, now in rows
+    }
 
 
 @contextmanager
@@ -58,7 +63,8 @@ def holding_timers(job: ScheduledEvents, database: Database) -> Iterator[None]:
     """Keep real time from firing timers within the block, by restricting the job to timers with no delay."""
     c = database.tables.scheduled.c
     store = job._store
-    with mock.patch.object(store, "_due", store._due.where(c.due_at <= c.created_at)):
+    delay = seconds_since(c.created_at) - seconds_since(c.due_at)
+    with mock.patch.object(store, "_due", store._due.where(delay < _NO_DELAY.total_seconds())):
         yield
 
 
