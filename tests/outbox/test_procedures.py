@@ -57,6 +57,24 @@ def test_the_rows_are_those_of_python(engine, caller, make_relay):
     assert relay.run_once() == len(channels) + 8
 
 
+@pytest.mark.parametrize(
+    "statement",
+    ["CALL zzol_record(%s, 't', '0')", "CALL zzol_record_after(%s, 't', '0', 60, @id)"],
+    ids=["now", "timer"],
+)
+def test_an_import_without_checks_locks_no_empty_table(engine, caller, statement):
+    for table in ("scheduled", "event", "channel"):
+        # A table with deleted rows doesn't count as empty until they are purged.
+        execute(engine, f"TRUNCATE zzol_outbox_{table}")
+    with connect(caller) as importer, connect(caller) as request:
+        run(importer, "SET unique_checks = 0, foreign_key_checks = 0")
+        # An event without a key is the procedure's only write.
+        run(importer, statement, "room")
+        assert run(importer, "SELECT @@unique_checks") == 0
+        run(request, "SET innodb_lock_wait_timeout = 1")
+        run(request, statement, "room:A")
+
+
 @pytest.mark.extended
 def test_the_procedure_refuses_what_python_refuses_and_the_transaction_goes_on(engine, caller, make_relay):
     relay = make_relay(engine, STREAMS, start=False)

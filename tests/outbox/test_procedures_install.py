@@ -41,7 +41,7 @@ def test_a_changed_procedure_needs_a_new_version():
     assert zlib.crc32(after) == 3784609006
     assert zlib.crc32(position) == 1812220371
     assert zlib.crc32(public.replace(b"$latest ", b"")) == 2681151700
-    assert (procedures.VERSION, zlib.crc32(inner)) == (6, 2252697524)
+    assert (procedures.VERSION, zlib.crc32(inner)) == (7, 396960565)
 
 
 def test_callers_do_not_notice_upgrades_and_older_releases_change_nothing(engine, monkeypatch):

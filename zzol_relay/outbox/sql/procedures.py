@@ -29,7 +29,7 @@ from zzol_relay.outbox.sql.procedure_grants import (
 
 _log = get_logger("zzol_relay.database")
 
-VERSION = 6
+VERSION = 7
 """Increment this when a procedure in ``procedures.sql`` changes.
 
 The previous release must still be able to publish the rows that the procedure writes. Don't increment the version for a
@@ -43,6 +43,8 @@ _ADDED_LATER = frozenset({
 })  # fmt: skip
 """Older installations lack these procedures, so their callers don't use them."""
 _TEXT = "LONGTEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin"
+_ROW_LOCKS = "/*M!100102 SET STATEMENT unique_checks = 1 FOR */"
+"""The ``row_locks_only`` prefix, in an executable comment that only MariaDB runs."""
 _EXISTS = 1304
 _MAY_NOT_CALL = 1370
 _MISSING = 1305
@@ -431,6 +433,7 @@ def definition(tables: Tables, name: str, *, latest: str, is_mariadb: str) -> st
         {each: f"`{tables.prefix}{each}`" for each in WRITE_COPIES}
         | {each: f"`{table.name}`" for each, table in used.items()},
         latest=latest,
+        row_locks=_ROW_LOCKS,
         text=_TEXT,
         name="p_name" if takes_name else "NULL",
         name_parameter=f" p_name {_TEXT}," if takes_name else "",

@@ -6,6 +6,7 @@
 --
 -- Names in a body have no database. They mean that of the procedure, also in a dump that is restored under another name.
 -- Each statement that locks an existing row begins with $latest: see on_latest() in foreign_session.py.
+-- Each plain INSERT begins with $row_locks: see row_locks_only() there.
 --
 -- DROP PROCEDURE waits for all open transactions that have called it, and new calls would wait behind it. So there is a
 -- spare copy, and the installer sends callers there by holding a named lock. If the installer dies in between, $write
@@ -154,8 +155,8 @@ BEGIN
       SET v_sequence = LAST_INSERT_ID(), v_now = UTC_TIMESTAMP(6);
     END IF;
     IF p_at IS NULL THEN
-      INSERT INTO $outbox (event_id, stream_key, channel, sequence, prev_sequence, event_type, schema_version, payload,
-          occurred_at, status, retry_count, due_at, claim_token, replays, created_at)
+      $row_locks INSERT INTO $outbox (event_id, stream_key, channel, sequence, prev_sequence, event_type,
+          schema_version, payload, occurred_at, status, retry_count, due_at, claim_token, replays, created_at)
         VALUES (UNHEX(v_id), v_stream_key, p_channel, v_sequence, v_sequence - 1, p_type, 1, p_data,
           v_now, 'PENDING', 0, v_now, '$token', 0, v_now);
     ELSEIF v_timer IS NOT NULL THEN
@@ -174,8 +175,8 @@ BEGIN
             due_at = GREATEST(p_at, v_now), created_at = v_now, ended_at = NULL, last_error = NULL;
       END;
     ELSE
-      INSERT INTO $scheduled (event_id, stream_key, channel, event_type, schema_version, payload, occurred_at, due_at,
-          created_at)
+      $row_locks INSERT INTO $scheduled (event_id, stream_key, channel, event_type, schema_version, payload,
+          occurred_at, due_at, created_at)
         VALUES (UNHEX(v_id), v_stream_key, p_channel, p_type, 1, p_data, p_at, GREATEST(p_at, v_now), v_now);
     END IF;
   END;
