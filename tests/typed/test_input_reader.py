@@ -229,10 +229,43 @@ class OneOrMany(BaseModel):
     inner: "OneOrMany | Annotated[list[OneOrMany], BeforeValidator(lambda value: [value])]"
 
 
-@pytest.mark.parametrize("model", [Group, Lists, OneOrMany])
-def test_a_union_whose_levels_would_double_the_work_is_refused_at_the_start(model):
-    with pytest.raises(ConfigurationError, match=r"inputs: .*Field\(discriminator"):
+class OneOrNamed(BaseModel):
+    inner: "OneOrNamed | dict[str, OneOrNamed]"
+
+
+@pytest.mark.parametrize(
+    ("model", "advice"), [(Group, "Literal field"), (Lists, "Tag"), (OneOrMany, "Tag"), (OneOrNamed, "Tag")]
+)
+def test_a_union_whose_levels_would_double_the_work_is_refused_at_the_start(model, advice):
+    with pytest.raises(ConfigurationError, match=f"inputs: .*{advice}"):
         read(model, {})
+
+
+def test_a_function_may_choose_the_member_of_a_recursive_union():
+    class Node(BaseModel):
+        inner: Annotated[
+            Annotated["Node | None", pydantic.Tag("one")] | Annotated[dict[str, "Node"], pydantic.Tag("named")],
+            pydantic.Discriminator(lambda value: "named" if value and "inner" not in value else "one"),
+        ]
+
+    assert read(Node, {"inner": {"a": {"inner": None}}}).inner["a"].inner is None
+
+
+def test_a_model_with_a_wrap_validator_may_share_a_union_with_a_list_of_itself():
+    class Node(BaseModel):
+        inner: "Node | list[Node] | None" = None
+
+        @pydantic.model_validator(mode="wrap")
+        @classmethod
+        def _count(cls, value, handler):
+            calls.append(value)
+            return handler(value)
+
+    data = {}
+    for _ in range(10):
+        data = {"inner": [{"inner": data}]}
+    assert isinstance(read(Node, data).inner[0].inner, Node)
+    assert len(calls) <= 31
 
 
 def test_members_may_be_recursive_by_themselves():

@@ -1,6 +1,8 @@
 """A model whose fields all have defaults describes a change, so a key that its input omits stays omitted."""
 
 import dataclasses
+import enum
+from datetime import date
 from typing import Annotated, Literal
 
 import pytest
@@ -35,6 +37,21 @@ def test_tags_default_factories_and_what_a_validator_sets_are_written():
             return self
 
     assert sent(Tagged, PARTIAL) == PARTIAL | {"kind": "change", "token": "abc", "slug": "", "seen": ["Annie"]}
+
+
+def test_a_default_that_pydantic_converts_stays_omitted():
+    class Size(enum.Enum):
+        small = 8
+        large = 0
+
+    class Converted(Change, validate_default=True, use_enum_values=True):
+        size: Size = Size.small
+        sizes: list[Size] = [Size.small]
+        offered: frozenset[Size] = (Size.large, Size.small)
+        since: date = "2026-01-02"
+
+    assert sent(Converted, PARTIAL) == PARTIAL
+    assert sent(Converted, {"size": Size.small}) == {"size": 8}
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 import enum
 from collections import defaultdict
 from collections.abc import Sequence
-from datetime import date
+from datetime import date, timedelta
 from decimal import Decimal
 from typing import Annotated, Literal
 
@@ -31,6 +31,7 @@ class Note(BaseModel):
 
 
 Color = enum.StrEnum("Color", ["red"])
+Level = enum.IntEnum("Level", ["low"])
 HIDDEN_TAGS = [create_model(name, kind=(Literal[name], Field(name, exclude=True))) for name in ("A", "B")]
 
 
@@ -45,6 +46,11 @@ HIDDEN_TAGS = [create_model(name, kind=(Literal[name], Field(name, exclude=True)
         (str | Color, Color.red, "Color.*str"),
         (list[int] | set[int], {1}, "set.*list"),
         (dict[str | date, int], {date(2026, 1, 2): 1}, "date.*str"),
+        (int | Level, Level.low, "Level.*int"),
+        (dict[int | str, int], {1: 1}, "int.*str"),
+        (dict[int | str, int], {1: 1, "1": 2}, "int.*str"),
+        (dict[str | None, int], {None: 1}, "NoneType.*str"),
+        (dict[int, int] | dict[str, int], {1: 1}, "int.*str"),
     ],
 )
 def test_a_member_that_would_change_its_class_is_refused(annotation, value, classes):
@@ -70,6 +76,14 @@ MIXED = [Note(text="a"), Deposit(amount=1)]
         (Sequence[int] | str, (1,), [1]),
         (dict[str, int] | date, defaultdict(int), {}),
         (Decimal | float, 0, 0),
+        (Literal["auto"] | float, 0, 0),
+        (int | date, 1.0, 1),
+        (int | date, Level.low, 1),
+        (int | Level, 1, 1),
+        (Level | int, 1, 1),
+        (dict[int | str, int], {"1": 1, "a": 2}, {"1": 1, "a": 2}),
+        (dict[int | date, int], {1: 1}, {"1": 1}),
+        (dict, {1: 1}, {"1": 1}),
         (Annotated[date | str, PlainSerializer(lambda day: "***")], date(2026, 1, 2), "***"),
         (Annotated[list[Note | Deposit], PlainSerializer(lambda items: items[:1])], MIXED, [{"text": "a"}]),
         (
@@ -82,3 +96,13 @@ MIXED = [Note(text="a"), Deposit(amount=1)]
 def test_masks_order_and_equivalent_types_are_no_change(annotation, value, expected):
     model = create_model("Entry", value=annotation)
     assert sent(model, model.model_construct(value=value)) == {"value": expected}
+
+
+def test_an_int_may_be_the_default_of_a_union_without_int():
+    model = create_model("Entry", value=(timedelta | date, 0))
+    assert sent(model, model()) == {"value": 0}
+
+
+def test_a_model_that_uses_enum_values_may_have_a_member_as_its_default():
+    model = create_model("Entry", __config__={"use_enum_values": True}, value=(Level | int, Level.low))
+    assert sent(model, model()) == {"value": 1}

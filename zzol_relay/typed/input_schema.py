@@ -154,9 +154,12 @@ class InputSchema:
         arrays = sum(bool(each.arrays) or each.is_any for each in recursive)
         objects = sum(each.takes_any_keys or any(not record.is_root for record in each.records) for each in recursive)
         if arrays > 1 or (objects > 1 and (tags is None or tags.has_default)):
+            advice = "give each member a Tag, and choose one with a function in Discriminator(...)"
+            if all(each.takes_only_records for each in recursive):
+                advice = "give each model a Literal field, and name it in Field(discriminator=...)"
             raise ConfigurationError(
                 f"{self._where}: several members of a union contain that union, so each level of nesting would double"
-                " the work; give each model a Literal field, and name it in Field(discriminator=...)"
+                f" the work; {advice}"
             )
         # Application validators normally run for every union member, as they would outside the hub. If the application
         # could notice the difference, dispatch by tag only when trying every member would take exponential time.
@@ -167,8 +170,10 @@ class InputSchema:
         return chosen_by_tag(tags, {each: self._copy(members[each], context) for each in tags.names}, copy)
 
     def _accepted_by(self, member: Schema) -> Shape:
-        takes_anything = self.resolve(member)["type"] in _ARRAY_OR_OBJECT
-        return self._shapes.of([{"type": "any"} if takes_anything else member]).of_input
+        shape = self._shapes.of([member]).of_input
+        kind = self.resolve(member)["type"]
+        is_wrapped_model = kind == "function-wrap" and shape.takes_only_records
+        return self._shapes.of([{"type": "any"}]) if kind in _ARRAY_OR_OBJECT and not is_wrapped_model else shape
 
     def _contains(self, outer: Schema, inner: Schema) -> bool:
         return any(each is inner for each in self._reachable(outer))

@@ -44,7 +44,7 @@ def _remove(shape: Shape, value: Any, given: Any, json: Any, whole: Container[in
         return
     unset = record.fields.keys() - value.model_fields_set if is_model(value) else ()
     for name, default in record.omissible.items():
-        is_omitted = name in unset and getattr(value, name) == default
+        is_omitted = name in unset and _is_default(getattr(value, name), default)
         if is_omitted and json is None:
             raise unencodable(
                 f"the omitted key {record.cls.__name__}.{name} can't be left out of what a serializer writes;"
@@ -60,3 +60,15 @@ def _remove(shape: Shape, value: Any, given: Any, json: Any, whole: Container[in
             # A serializer may sort or filter a collection.
             dump = None if name in record.serialized and not is_model(field) else dumps.get(key)
             _remove(inner, field, inputs.get(key, inputs.get(name)), dump, whole)
+
+
+def _is_default(value: Any, default: Any) -> bool:
+    """With ``validate_default``, Pydantic may convert a default, for example from an enum member to its value."""
+    if value == default:
+        return True
+    from pydantic_core import to_jsonable_python
+
+    actual, expected = (to_jsonable_python(each, bytes_mode="hex", fallback=id) for each in (value, default))
+    if isinstance(value, set | frozenset) and isinstance(expected, list):
+        return set(map(repr, actual)) == set(map(repr, expected))
+    return bool(actual == expected)

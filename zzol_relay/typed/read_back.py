@@ -9,12 +9,15 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from decimal import Decimal
 from enum import Enum
 from typing import Any, NamedTuple
 
 from zzol_relay.base.events.pydantic_models import COLLECTIONS
 from zzol_relay.typed.row_masks import class_rules, own_record
 from zzol_relay.typed.shapes import Record, Shape
+
+_KEY_OF = "a key of "
 
 
 class Dump(NamedTuple):
@@ -71,10 +74,13 @@ def _parts(dump: Dump) -> dict[Any, Dump]:
 def changed_class(shape: Shape, written: Any, read: Any) -> str | None:
     """Describe a union member that was read as another class. Members are counted, because they may be reordered."""
     before, after = (Counter(_members(shape, each, "the data")) for each in (written, read))
-    for (field, lost), (other_field, gained) in itertools.product(before - after, after - before):
+    # The keys 1 and "1" become one key, so a class is lost although none is gained.
+    string_keys = [(field, cls) for field, cls in after if cls is str and field.startswith(_KEY_OF)]
+    for (field, lost), (other_field, gained) in itertools.product(before - after, [*(after - before), *string_keys]):
         # A defaultdict may come back as a dict, and a str as a StrEnum member, which is still that string.
         is_related = issubclass(gained, lost) or (issubclass(lost, gained) and not issubclass(lost, Enum))
-        if field == other_field and (own_record(lost) or not is_related):
+        is_same_number = {lost, gained} in ({int, float}, {int, Decimal})
+        if field == other_field and (own_record(lost) or not (is_related or is_same_number)):
             return f"{field} is {lost.__name__}, but a consumer would read it as {gained.__name__}"
     return None
 
@@ -83,19 +89,24 @@ def _members(shape: Shape, value: Any, where: str, *, is_masked: bool = False) -
     """Yield the field and the class of each value that is in an ambiguous union."""
     if value is None or not shape.has_ambiguous_union:
         return
-    if record := shape.by_class.get(type(value)) or shape.record_of(value):
+    if record := shape.record_of(value):
         yield where, record.cls
-        for name, inner in record.ambiguous:
+        for name in record.sent:
+            inner = getattr(value, name, None)
+            # Pydantic doesn't apply use_enum_values to a default.
+            if isinstance(inner, Enum) and getattr(record.cls, "model_config", {}).get("use_enum_values"):
+                inner = inner.value
             field = f"{record.cls.__name__}.{name}"
-            yield from _members(inner, getattr(value, name, None), field, is_masked=name in record.serialized)
+            yield from _members(record.field_shapes[name], inner, field, is_masked=name in record.serialized)
         return
     is_collection = isinstance(value, COLLECTIONS)
     # An int may be the unvalidated default of a float or a Decimal, and a Sequence is always read as a list.
-    if shape.is_ambiguous and not is_masked and type(value) is not int:
+    is_unvalidated = isinstance(value, int) and type(value) not in shape.classes
+    if shape.is_ambiguous and not is_masked and not is_unvalidated:
         yield where, list if is_collection and len(shape.arrays) == 1 else type(value)
     for key, each in parts_of(value).items():
-        if not is_collection:
-            yield from _members(shape.keys, key, where, is_masked=is_masked)
+        if shape.has_ambiguous_keys and not is_collection and not is_masked:
+            yield _KEY_OF + where, type(key)
         yield from _members(shape.item(key) if is_collection else shape.value(key), each, where, is_masked=is_masked)
 
 

@@ -30,6 +30,7 @@ from zzol_relay.typed.input_unions import tags_of
 _ANY: Schema = {"type": "any"}
 _ARRAYS = ("list", "deque", "tuple", "set", "frozenset", "generator", "named-tuple", "arguments")
 _MAPPINGS = ("dict", "frozendict", "ordered-dict", "counter")
+_INTEGERS = {"int": int, "bool": bool}
 _ATOMS = frozenset().union(
     SCALAR_KINDS,
     ("bytes", "complex", "decimal", "fraction", "date", "time", "datetime", "timedelta", "literal", "enum", "uuid"),
@@ -75,10 +76,6 @@ class Record:
     def nested(self) -> dict[str, Shape]:
         """The shape of each field that may hold objects."""
         return {name: shape for name, shape in self.field_shapes.items() if not shape.is_plain}
-
-    @cached_property
-    def ambiguous(self) -> list[tuple[str, Shape]]:
-        return [(name, self.field_shapes[name]) for name in self.sent if self.field_shapes[name].has_ambiguous_union]
 
     @cached_property
     def serialized(self) -> set[str]:
@@ -161,8 +158,20 @@ class Shape:
         return tags is None or any(tags.key not in each.sent.values() for each in self.records)
 
     @cached_property
+    def has_ambiguous_keys(self) -> bool:
+        """Whether a mapping's keys are a union. Any such union is ambiguous, because every key in JSON is a string."""
+        is_nullable = any(each.get("keys_schema", _ANY)["type"] == "nullable" for each in self._mappings)
+        return (len(self.keys.forms) > 1 or is_nullable) and not self.keys.is_any
+
+    @cached_property
     def has_ambiguous_union(self) -> bool:
-        return self._has(lambda shape: shape.is_ambiguous)
+        return self._has(lambda shape: shape.is_ambiguous or shape.has_ambiguous_keys)
+
+    @cached_property
+    def classes(self) -> set[Any]:
+        """The classes that the members declare, as far as they are integers, enums, literals or records."""
+        literals = {type(value) for each in self.forms for value in each.get("expected", ())}
+        return literals | {_INTEGERS.get(each["type"], each.get("cls")) for each in self.forms}
 
     @cached_property
     def has_partial_update(self) -> bool:
