@@ -11,7 +11,7 @@ Terms used in this package:
 Read in this order:
 
 1. ``declarations``: ``EventTypes`` is the registry of each stream's event types and hub inputs.
-2. ``data_type`` parses JSON into a model, dropping ``unknown_keys`` that the model forbids, and formats errors.
+2. ``data_type`` parses JSON into a model, dropping unknown keys that the model forbids, and formats errors.
    ``model_rules`` rejects models that would lose or leak data.
 3. ``writing`` validates outgoing data and dumps it. Guided by the type's ``shapes``, ``instances`` converts ``rows``
    and subclass instances to their declared classes, and ``row_masks`` refuses those whose own masks would be lost.

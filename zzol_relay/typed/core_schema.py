@@ -114,11 +114,6 @@ def definitions_of(node: Schema) -> dict[str, Schema]:
     return {each["ref"]: each for each in node.get("definitions", ())}
 
 
-def resolve(node: Schema, definitions: Mapping[str, Schema]) -> Schema:
-    """Return the node's target if it is a reference, or else the node itself."""
-    return definitions[node["schema_ref"]] if node["type"] == "definition-ref" else node
-
-
 # Fields
 
 

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import functools
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Union
+
+import msgspec
 
 from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.base.events.pydantic_models import is_model_class
 from zzol_relay.typed.inputs import InputReader, InvalidInput
 from zzol_relay.typed.model_rules import check_validates
 from zzol_relay.typed.shapes import Shapes
-from zzol_relay.typed.unknown_keys import without_keys
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails, ValidationError
@@ -25,6 +26,10 @@ _UNKNOWN_KEY_ERRORS = ("extra_forbidden", "unexpected_keyword_argument")
 """The error types that models and dataclasses, respectively, report for unknown keys with ``extra="forbid"``."""
 _MAX_PROBLEMS = 3
 _MAX_PROBLEM_LENGTH = 150
+_Location = Sequence[int | str]
+
+# Keep the digits of decimal numbers, because a Decimal field reads them exactly.
+_decode = msgspec.json.Decoder(float_hook=lambda digits: msgspec.Raw(digits.encode())).decode
 
 
 def members_of(annotation: Any) -> tuple[Any, ...]:
@@ -106,11 +111,11 @@ class DataType:
             unknown = [each["loc"] for each in problems if each["type"] in _UNKNOWN_KEY_ERRORS]
             if not unknown:
                 raise
-        # Retry without the unknown keys, because a newer release of the application may have added a field. In a union,
-        # one member's unknown key may be another member's field.
+        # Retry without the unknown keys, because a newer release of the application may have added a field, and a model
+        # doesn't read its own computed fields. In a union, one member's unknown key may be another member's field.
         kept = self._keys if "union" in self.shapes.kinds else ()
         with suppress(ValueError):
-            return self.adapter.validate_json(without_keys(text, unknown, kept))
+            return self.adapter.validate_json(_without_keys(text, unknown, kept))
         # As a last resort, ignore unknown keys everywhere. This also covers a model that a validator chooses at
         # runtime, but models with extra="allow" lose their extra fields.
         return self.adapter.validate_json(text, extra="ignore")
@@ -131,6 +136,30 @@ class DataType:
         if len(problems) > _MAX_PROBLEMS:
             listed_problems.append(f"and {len(problems) - _MAX_PROBLEMS} more")
         return InvalidEventError("data", f"does not fit {self.name}: {'; '.join(listed_problems)}")
+
+
+def _without_keys(text: bytes, locations: Iterable[_Location], kept: Collection[object]) -> bytes:
+    """Remove the key at each of the locations that Pydantic has reported, unless its name is in ``kept``."""
+    data = _decode(text)
+    found = [(_value_at(data, path), key) for *path, key in locations if key not in kept]
+    for owner, key in found:
+        if isinstance(owner, dict):
+            owner.pop(key, None)
+    return msgspec.json.encode(data)
+
+
+def _value_at(data: Any, path: _Location) -> Any:
+    """Follow the path, skipping the labels of union members."""
+    tagged = None
+    for part in path:
+        is_index = isinstance(data, list) and isinstance(part, int) and part < len(data)
+        is_key = isinstance(data, dict) and isinstance(data.get(part), dict | list)
+        # In {"kind": "text", "text": {...}}, the first "text" of the path is the tag of a discriminated union.
+        if is_key and data is not tagged and part in data.values():
+            tagged = data
+        elif is_index or is_key:
+            data = data[part]
+    return data
 
 
 def _problem(path: tuple[int | str, ...], message: str) -> str:

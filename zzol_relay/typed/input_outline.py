@@ -63,7 +63,7 @@ def outline_problems(schema: InputSchema, text: bytes) -> list[Problem]:
     except ValueError:
         return []
     outline = _Outline(schema, opens_collections=schema.is_recursive and is_deeper_than(text, _MAX_UNCHECKED_DEPTH))
-    return outline.run(_Subcheck(schema.root, value, {}))
+    return outline.run(_Subcheck(schema.resolve(schema.root), value, {}))
 
 
 class _Outline:
@@ -94,7 +94,6 @@ class _Outline:
         return list(result)
 
     def _check(self, schema: Schema, value: Any, config: Schema) -> _Check:
-        schema = self._schema.resolve(schema)
         while _is_transparent_wrapper(schema, value):
             config = schema.get("config", config)
             schema = self._schema.resolve(schema["schema"])

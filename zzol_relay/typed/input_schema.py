@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.typed.core_schema import CHILD_KEYS, Schema, definitions_of, is_node, resolve, union_members, walk
+from zzol_relay.typed.core_schema import CHILD_KEYS, Schema, definitions_of, is_node, union_members, walk
 from zzol_relay.typed.finite import EXTRAS, FieldRefs, require_finite
 from zzol_relay.typed.input_unions import chosen_by_tag, tags_of
 from zzol_relay.typed.shapes import Shape, Shapes
@@ -70,7 +70,8 @@ class InputSchema:
         return any(own or [each.get("config", {}).get("allow_inf_nan") for each in (owner, *nodes)])
 
     def resolve(self, node: Schema) -> Schema:
-        return resolve(node, self._definitions)
+        """Return the node's target if it is a reference, or else the node itself."""
+        return self._definitions[node["schema_ref"]] if node["type"] == "definition-ref" else node
 
     def validator(self, *, finite: bool) -> SchemaValidator:
         from pydantic_core import SchemaValidator
