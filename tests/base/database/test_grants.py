@@ -219,7 +219,7 @@ def repair_and_restore(engine: Engine, producer: Relay, client: redis.Redis, fac
         producer.record_now(connection, "room:lost", "t")
         # As if it was recorded before a change of shards.
         connection.exec_driver_sql(
-            "UPDATE zzol_outbox_event SET stream_key = 'zzol:{room:7}' WHERE id = LAST_INSERT_ID()"
+            "UPDATE zzol_outbox_event SET stream_key = 'zzol:{room:7}' WHERE channel = 'room:lost'"
         )
     wait_until(
         lambda: column(engine, "SELECT id FROM zzol_outbox_event WHERE channel = 'room:lost' AND status = 'PUBLISHED'")
