@@ -10,6 +10,7 @@ from tests.support.pages import Page
 from tests.support.waiting import wait_until
 from tests.support.web import answers
 from zzol_relay.embedded import free_port
+from zzol_relay.hub import refusal_warnings
 from zzol_relay.operations import diagnosis
 from zzol_relay.outbox.recurring import job
 
@@ -29,7 +30,7 @@ def test_the_dashboard_inside_an_application(page, run_program, engine, relay_ta
 
 
 def test_every_finding_is_explained():
-    files = [*Path(diagnosis.__file__).parent.glob("*.py"), Path(job.__file__)]
+    files = [*Path(diagnosis.__file__).parent.glob("*.py"), Path(job.__file__), Path(refusal_warnings.__file__)]
     source = "".join(file.read_text(encoding="utf-8") for file in files)
     findings = set(re.findall(r'(?:Finding|Problem|Suspicion|_warning)\(\s*f?"([a-z-]+:?)', source))
     table = Page("reference/metrics.md").text.partition("| Finding |")[2].partition("\n\n")[0]
