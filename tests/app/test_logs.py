@@ -209,11 +209,11 @@ def test_errors_of_the_database(secret_engine, make_relay, database_server, fact
     facts.wait_for_beats("poller", 1)
     # The connection breaks under the INSERT itself, whose parameters hold the payload.
     with Session(secret_engine) as session:
-        relay.record(session, secret(4))
         me = session.execute(text("SELECT CONNECTION_ID()")).scalar_one()
+        relay.record(session, secret(4, channel="room"))
         execute(secret_engine, f"KILL {me}")
         with pytest.raises(DBAPIError) as broken:
-            relay.record(session, secret(5, channel="room"))
+            session.commit()
     check(text_of(broken.value))
     assert "INSERT" in str(broken.value), "the statement itself may be shown"
     shown = logged(caplog)
