@@ -30,7 +30,7 @@ def test_only_linger_makes_a_busy_consumer_wait(
 
     monkeypatch.setattr(batching, "time", SimpleNamespace(monotonic=lambda: sum(waits)))
     monkeypatch.setattr(batching, "asyncio", SimpleNamespace(sleep=sleep, Event=asyncio.Event))
-    for module in ("execution", "handler_calls"):
+    for module in ("execution", "transactions.planned_batch", "handler_calls"):
         monkeypatch.setattr(f"zzol_relay.consumers.{module}.time", batching.time)
     for number in range(60):
         add_numbers(redis_client, f"C{number}", [1])

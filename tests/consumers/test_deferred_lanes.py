@@ -27,12 +27,19 @@ def transactions(monkeypatch):
     """For each transaction, the number of entries of each of its channels."""
     found = []
     lock = Transaction.lock
+    open_if_next = Transaction._open_if_next
 
     def note(transaction, lanes):
         found.append([len(lane.arrivals) for lane in lanes])
         lock(transaction, lanes)
 
+    def note_lone(*arguments):
+        if progress := open_if_next(*arguments):
+            found.append([1])
+        return progress
+
     monkeypatch.setattr(Transaction, "lock", note)
+    monkeypatch.setattr(Transaction, "_open_if_next", note_lone)
     return found
 
 

@@ -30,7 +30,6 @@ from tests.support.undone import add_undone
 from tests.support.waiting import wait_until
 from zzol_relay import RejectedError, Settings
 from zzol_relay.base.database.connections.errors import is_retryable
-from zzol_relay.base.database.connections.one_trip import Sql
 from zzol_relay.consumers.data_loss.bookmark import Bookmark
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.sql.inbox import Inbox, InboxState
@@ -161,7 +160,7 @@ def test_a_dead_letter_in_the_middle_of_the_statement(sequence, engine, other):
     other.execute(text("UPDATE zzol_inbox_checkpoint SET last_sequence = 1"))
     other.execute(text(f"SELECT GET_LOCK('{name}', 0)"))
     other.commit()
-    pause = Sql(f"GET_LOCK('{name}', 30 + (SELECT COUNT(*) FROM effect WHERE number = 0))")
+    pause = f"GET_LOCK('{name}', 30 + (SELECT COUNT(*) FROM effect WHERE number = 0))"
 
     def is_paused():
         return any(

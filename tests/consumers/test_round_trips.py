@@ -32,7 +32,7 @@ ROUND_TRIP = 0.002
 def clock(monkeypatch):
     """The time of consumers' transactions. It moves only when the test moves it."""
     clock = SimpleNamespace(now=0.0)
-    for module in ("execution", "handler_calls", "scheduling.batching"):
+    for module in ("execution", "transactions.planned_batch", "handler_calls", "scheduling.batching"):
         monkeypatch.setattr(f"zzol_relay.consumers.{module}.time", SimpleNamespace(monotonic=lambda: clock.now))
     return clock
 

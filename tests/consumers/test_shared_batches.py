@@ -174,16 +174,24 @@ def batches(monkeypatch, relay_tables):
     """The channels of each batch. No handler counts as slow, and no time ends a transaction."""
     found = []
     lock = Transaction.lock
+    open_if_next = Transaction._open_if_next
 
     def note(transaction, batch):
         found.append("".join(decoded.lane.partition(":")[2] for decoded in batch))
         lock(transaction, batch)
 
+    def note_lone(transaction, lane, *arguments):
+        if progress := open_if_next(transaction, lane, *arguments):
+            found.append(lane.partition(":")[2])
+        return progress
+
     monkeypatch.setattr(Transaction, "lock", note)
+    monkeypatch.setattr(Transaction, "_open_if_next", note_lone)
     for name in (
         "scheduling.batching.SLOW_HANDLER_SECONDS",
         "scheduling.batching.BATCH_BUDGET_SECONDS",
         "execution.BATCH_BUDGET_SECONDS",
+        "transactions.planned_batch.BATCH_BUDGET_SECONDS",
     ):
         monkeypatch.setattr(f"zzol_relay.consumers.{name}", 60.0)
     monkeypatch.setattr("zzol_relay.consumers.handler_calls._TIME_SLICE_SECONDS", 60.0)

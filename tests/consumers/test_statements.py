@@ -142,7 +142,7 @@ def test_quick_channels_share_a_transaction_for_50_ms(
 ):
     """By this clock each handler takes 9 ms from the fourth batch on. Its sixth ends after 54 ms."""
     clock = SimpleNamespace(now=0.0)
-    for module in ("execution", "handler_calls"):
+    for module in ("execution", "transactions.planned_batch", "handler_calls"):
         monkeypatch.setattr(f"zzol_relay.consumers.{module}.time", SimpleNamespace(monotonic=lambda: clock.now))
     sessions = []
 

@@ -154,7 +154,7 @@ def test_only_the_event_that_failed_runs_again(error, engine, handle_all, effect
 @pytest.mark.extended
 @ON_ONE_DATABASE
 def test_an_entry_that_is_no_event_repeats_no_handler(after_a_burst, start_consumer, redis_client, monkeypatch):
-    monkeypatch.setattr("zzol_relay.consumers.execution.BATCH_BUDGET_SECONDS", 60.0)
+    monkeypatch.setattr("zzol_relay.consumers.transactions.planned_batch.BATCH_BUDGET_SECONDS", 60.0)
     calls = []
     add_numbers(redis_client, "first", [1])
     add_numbers(redis_client, "A", [2])

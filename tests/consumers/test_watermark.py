@@ -18,7 +18,7 @@ def test_an_event_that_left_the_fast_path_does_not_stand_for_earlier_commits():
     check = UndoneCheck(store, {"shard": bookmark}, [group], None, str, 60)
     for number, event_id in enumerate(ids):
         received = Received("shard", f"1-{number}", None, 1)
-        check.screen_condition(None, received, 1)
+        check.screen_condition(None, received, event_id, 1)
         assert not check.screen(None, [received]).in_doubt
         bookmark.record(received, event_id, is_new=True)
         bookmark.committed([[received]])

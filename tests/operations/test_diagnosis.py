@@ -239,14 +239,6 @@ def test_the_advice_for_lag_names_what_the_events_wait_for(process, advice):
     assert ("faster" in behind.advice) == (advice == "more shards")
 
 
-@pytest.mark.parametrize(("seconds", "could_share"), [(0.3, ["billing"]), (30.0, ["billing"]), (0.3, [])])
-def test_sharing_is_suggested_only_for_a_fast_handler_that_can_share(seconds, could_share):
-    activity = {"billing": {"handled": 100, "buckets": [[0, 100]], "seconds": seconds}}
-    (behind,) = findings(redis=lag(90.0), instances=(instance(activity=activity, could_share=could_share),))
-    is_suggested = "own_transaction=False" in behind.advice and "deadlock" in behind.advice
-    assert is_suggested == (seconds < 1 and bool(could_share))
-
-
 def test_ignored_entries_are_named_only_in_the_lag_of_their_consumer():
     ignoring = (instance(ignoring=["billing"]),)
     assert findings(redis=lag(1.0), instances=ignoring) == []

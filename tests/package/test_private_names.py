@@ -21,7 +21,7 @@ from zzol_relay.base.private_access import call_before_exit
 pytestmark = pytest.mark.extended
 
 OPTIONAL = {
-    "sqlalchemy": "_echo _handle_dbapi_exception _queue_class _pre_ping",
+    "sqlalchemy": "_queue_class _pre_ping",
     "pymysql": "_result",
     "aiomysql": "_writer _result _charset",
     "apscheduler": "_main_loop",
@@ -29,7 +29,7 @@ OPTIONAL = {
 REQUIRED = {
     "SQLAlchemy": "_creator _invoke_creator cparams _flushing _connection_record _sa_instance_state _prepare_impl"
     " _new _dirty _deleted _key_switches _expire _execution_options _max_overflow _on_connect_isolation_level"
-    " _connections _has_events _join",
+    " _connections _has_events _join _echo _handle_dbapi_exception",
     "PyMySQL": "_request_authentication _sock _read_timeout _write_timeout _execute_command _read_packet",
     "redis": "_sock",
 }

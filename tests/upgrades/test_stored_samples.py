@@ -117,7 +117,7 @@ def test_a_heartbeat_has_its_latencies_and_consumers(samples, database, engine):
     instances.beat(bytes(16), "app:1", "2.0.0", "app", "closed", {})
     execute(engine, "UPDATE zzol_relay_instance SET counters = :counters", counters=counters)
     (heartbeat,) = (each.heartbeat for each in instances.all())
-    assert (heartbeat.age_seconds, list(heartbeat.could_share)) == (0.0042, ["billing"])
+    assert heartbeat.age_seconds == 0.0042
     assert heartbeat.settings == {"consumers.billing.on_give_up": "compensates=True"}
 
 

@@ -74,14 +74,13 @@ def _current_task() -> asyncio.Task[Any] | None:
 
 
 class HandlerCalls:
-    """Makes the handler calls for one transaction, each in its own savepoint.
+    """Makes the handler calls for one transaction, each in its own savepoint unless its event has a reservation.
 
     Attributes:
         applied: The number of successful calls.
         seconds: The total duration of all calls, excluding the inbox and savepoint statements.
         was_committed: Whether a handler ran a statement that commits, which releases the channel locks.
         needs_commit: Whether the transaction must commit before another handler runs (see ``sharing``).
-        allows_sharing: Whether the scope would have let another handler follow the last one.
     """
 
     def __init__(self, scope: Scope, inbox: Inbox, span: HandlerSpan, *, shares: bool) -> None:
@@ -95,7 +94,6 @@ class HandlerCalls:
         self.seconds = 0.0
         self.was_committed = False
         self.needs_commit = False
-        self.allows_sharing = True
 
     @property
     def has_begun(self) -> bool:
@@ -116,7 +114,7 @@ class HandlerCalls:
         scope = self._scope
         self._inbox.stamp(scope.connection, progress)
         was_committed = functools.partial(self._inbox.has_stamp, scope.connection, progress)
-        with scope.savepoint(was_committed) as outcome:
+        with scope.savepoint(was_committed, progress.reservation) as outcome:
             began = time.monotonic()
             self._span.begin(event)
             try:
@@ -129,8 +127,7 @@ class HandlerCalls:
         self.was_committed = outcome.committed
         if error is None:
             self.applied += 1
-            self.allows_sharing = scope.allows_next()
-            self.needs_commit = not (self._shares and self.allows_sharing)
+            self.needs_commit = not (self._shares and scope.allows_next())
             if not self.needs_commit:
                 scope.prepare_for_next()
         elif self.was_committed and not isinstance(error, RejectedError):

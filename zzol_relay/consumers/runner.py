@@ -53,10 +53,6 @@ class BatchExecutor(Protocol):
     def concurrency(self) -> int:
         """How many batches can run at the same time."""
 
-    @property
-    def could_share(self) -> bool:
-        """Whether ``own_transaction=False`` would let the recent handler calls share transactions. Thread-safe."""
-
     def start(self) -> None: ...
 
     async def stop(self) -> None: ...
@@ -186,9 +182,6 @@ class ConsumerRunner:
     def ignores_most(self) -> bool:
         """Return whether the consumer ignores most entries in a busy shard. Thread-safe."""
         return any(shard.ignores_most for shard in self._shards)
-
-    def could_share(self) -> bool:
-        return self._execution.could_share
 
     def refusal(self) -> str:
         """Return why the consumer may not create its group, or ''. Thread-safe."""

@@ -15,6 +15,7 @@ from sqlalchemy.orm.exc import FlushError
 from zzol_relay.base.database.listeners import has_foreign
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.events.inbound_event import InboundEvent
+from zzol_relay.consumers.sql.reservation import Reservation
 from zzol_relay.consumers.sql.routing import Routing
 from zzol_relay.consumers.timeouts import HandlerTimeout
 from zzol_relay.consumers.transactions.guard import SessionGuard
@@ -47,7 +48,9 @@ class Scope(Protocol):
         """Flush the ORM's pending changes."""
         ...
 
-    def savepoint(self, was_committed: Callable[[], bool]) -> AbstractContextManager[HandlerOutcome]:
+    def savepoint(
+        self, was_committed: Callable[[], bool], reservation: Reservation | None
+    ) -> AbstractContextManager[HandlerOutcome]:
         """Run a block in a savepoint. If the block raises, undo its changes and store the error in the outcome.
 
         Read the outcome after the block. If the context manager itself raises, earlier work is lost too, and the
@@ -55,6 +58,8 @@ class Scope(Protocol):
 
         ``was_committed`` is called if the transaction ended inside the block. It must distinguish a commit from a
         rollback by checking whether a row written earlier in the transaction still exists.
+
+        Only a ``SessionScope`` gets a ``reservation``. After a failure, the caller must then roll back everything.
         """
         ...
 
@@ -82,7 +87,7 @@ class ForeignScope(Scope, Protocol):
 class SessionScope:
     """The ``Scope`` implementation for a SQLAlchemy session, whose current transaction is ``transaction``.
 
-    Unless ``checks_sharing`` is set, the scope allows only one handler.
+    Unless ``shares`` is set, the scope allows only one handler.
     """
 
     def __init__(
@@ -94,7 +99,7 @@ class SessionScope:
         routing: Routing,
         guard: SessionGuard,
         timeout: HandlerTimeout | None,
-        checks_sharing: bool,
+        shares: bool,
     ) -> None:
         self._session = session
         self._transaction = transaction
@@ -106,7 +111,7 @@ class SessionScope:
         # because it goes through the connection's transaction object.
         vars(self.connection).update(commit=session.commit, rollback=session.rollback)
         vars(transaction)["commit"] = session.commit
-        self._sharing = Sharing(session, self.connection, GuardedSession) if checks_sharing else None
+        self._sharing = Sharing(session, self.connection, GuardedSession) if shares else None
         self.objects = ChangedObjects(session, transaction)
         self._savepoints = Savepoints(session, self.connection, guard, self.objects, timeout)
         self.savepoint = self._savepoints.around_handler

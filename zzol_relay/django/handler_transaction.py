@@ -160,7 +160,7 @@ class _Scope:
         return True
 
     @contextmanager
-    def savepoint(self, was_committed: Callable[[], bool]) -> Iterator[HandlerOutcome]:
+    def savepoint(self, was_committed: Callable[[], bool], reservation: object) -> Iterator[HandlerOutcome]:
         wrapper = self._wrapper
         callbacks = len(wrapper.run_on_commit)
         outcome = HandlerOutcome()

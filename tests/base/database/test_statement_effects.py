@@ -12,6 +12,7 @@ from zzol_relay.base.database.connections.statement_effects import (
     may_have_several_results,
     may_set_idle_timeout,
     may_set_level,
+    stays_in_transaction,
 )
 
 STATEMENTS = {
@@ -129,3 +130,33 @@ def test_the_strings_of_a_bulk_insert_take_no_steps_in_python():
     finally:
         sys.settrace(previous)
     assert len(steps) < 100
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "/* why */ (SELECT ';') UNION (SELECT 2);",
+        "SHOW WARNINGS",
+        "SET @password_rows = ROW_COUNT()",
+        "SET STATEMENT unique_checks = 1 FOR INSERT INTO t VALUES (1)",
+    ],
+)
+def test_a_statement_that_cannot_commit_stays_in_the_transaction(sql):
+    assert stays_in_transaction(sql)
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "",
+        "SAVEPOINT mine",
+        "SELECT 1; COMMIT",
+        r"INSERT INTO folder VALUES ('C:\'); CALL save('x')",
+        "/*!999999 SELECT */ COMMIT",
+        "SET @separator = ';', autocommit = 0 + 1",
+        "SET STATEMENT max_statement_time = 1 FOR CREATE TABLE copy SELECT * FROM t FOR UPDATE",
+        "SET STATEMENT max_statement_time = 1 FOR CALL save('waiting for update')",
+    ],
+)
+def test_any_other_command_may_leave_the_transaction(sql):
+    assert not stays_in_transaction(sql)

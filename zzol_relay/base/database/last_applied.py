@@ -10,8 +10,8 @@ from zzol_relay.base.database.tables import Tables
 def last_applied(checkpoint: Table) -> ColumnElement[int]:
     """Build the expression for the highest sequence number that was applied in a checkpoint's channel, or 0.
 
-    Release 1.11 moves only ``last_sequence``, and doesn't say which of those events it has applied. If it has moved the
-    checkpoint since ``last_applied`` was stored, everything up to the checkpoint counts as applied.
+    Applying a channel's next event may move only ``last_sequence``, and release 1.11 never moved anything else. If the
+    checkpoint has moved since ``last_applied`` was stored, everything up to the checkpoint counts as applied.
     """
     c = checkpoint.c
     stored = func.coalesce(c.last_applied, 0)

@@ -6,7 +6,7 @@ import functools
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Dialect, Engine
@@ -30,7 +30,7 @@ def check_sqlalchemy() -> None:
         _check_session(Session)
     _check_attributes(SessionTransaction, "_new", "_dirty", "_deleted", "_key_switches", "_connections")
     _check_attributes(InstanceState, "_expire")
-    _check_attributes(Connection, "_execution_options", "_has_events", "_join")
+    _check_attributes(Connection, "_execution_options", "_has_events", "_join", "_echo", "_handle_dbapi_exception")
     _check_attributes(QueuePool, "_max_overflow")
     _check_attributes(DefaultDialect, "_on_connect_isolation_level")
     # Payload serialization needs _sa_instance_state to detect ORM objects and apply their models' masking.
@@ -115,6 +115,19 @@ def replace_execution_options(connection: Connection, options: Mapping[str, Any]
     The public API can't remove an option.
     """
     vars(connection)["_execution_options"] = options
+
+
+def is_observed(connection: Connection) -> bool:
+    """Return whether a listener or a log might see the connection's statements."""
+    own = connection.dispatch
+    of_dialect = connection.dialect.dispatch
+    of_statements = own.before_execute or own.after_execute or own.before_cursor_execute or own.after_cursor_execute
+    return bool(of_statements or of_dialect.do_execute or of_dialect.do_execute_no_params or connection._echo)
+
+
+def raise_as_sqlalchemy(connection: Connection, error: BaseException, statement: str, cursor: Any) -> NoReturn:
+    """Treat a driver's error as if SQLAlchemy had run the statement: tell listeners, invalidate if needed, and wrap."""
+    connection._handle_dbapi_exception(error, statement, None, cursor, None)
 
 
 def begin_without_events(engine: Engine, pooled: PoolProxiedConnection) -> Connection:

@@ -322,7 +322,7 @@ class Tables:
             Column("last_sequence", BigInteger, nullable=False),
             Column("updated_at", utc_datetime(), nullable=False),
             # The highest sequence number that a handler has applied, and last_sequence at the time when that was
-            # stored. Release 1.11 changes only last_sequence, and everything that it has passed counts as applied.
+            # stored. If only last_sequence has changed since, everything that it has passed counts as applied.
             Column("last_applied", BigInteger),
             Column("applied_as_of", BigInteger),
             PrimaryKeyConstraint("consumer", "channel"),

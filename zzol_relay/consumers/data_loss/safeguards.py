@@ -13,7 +13,6 @@ from sqlalchemy import Connection
 
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.connections.one_trip import Sql
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.data_loss.bookmark import Bookmark
@@ -72,9 +71,9 @@ class ConsumerSafeguards:
         """Find the entries that must be skipped (undone) or postponed (in doubt)."""
         return self._undone.screen(connection, entries)
 
-    def screen_condition(self, connection: Connection, received: Received, sequence: int) -> Sql:
+    def screen_condition(self, connection: Connection, received: Received, event_id: uuid.UUID, sequence: int) -> str:
         """Build a SQL condition under which the entry passes ``screen``. Callers must also check ``is_suspect``."""
-        return self._undone.screen_condition(connection, received, sequence)
+        return self._undone.screen_condition(connection, received, event_id, sequence)
 
     def is_suspect(self, received: Received) -> bool:
         """Return whether lost commits that are already known must be redone before this entry."""

@@ -8,7 +8,7 @@ The batching policy is:
 3. A consumer waits for more events only if ``linger`` is set, or if it ignores the waiting events (see
    ``deferred_lanes``).
 4. A batch stops starting lanes after 50 ms, after a failure, or after a handler that needs its own commit
-   (``Execution._may_share``). The remaining lanes go back to the front of the queue.
+   (see ``planned_batch``). The remaining lanes go back to the front of the queue.
 
 A batch costs three statements regardless of how many channels it has.
 """

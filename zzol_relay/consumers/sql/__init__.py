@@ -1,10 +1,11 @@
 """The database operations used by consumers.
 
-1. ``inbox``: records which events a consumer has handled. ``lone_event`` is the fast path for a single event.
+1. ``inbox``: records which events a consumer has handled. ``lone_event`` is the fast path for a single event,
+   and ``reservation`` lets that event do without a savepoint.
 2. ``dead_letter_queue``: stores events that couldn't be handled. The ``dead_letters`` package shows them to operators.
 3. ``groups``: tracks which consumer groups exist, in case Redis loses them.
 4. ``bookmarks``: stores the committed offsets that a consumer rewinds to after a lossy failover.
-5. ``isolation``: sets each transaction's isolation level. ``driver`` sends the savepoint statements around handlers.
+5. ``isolation``: sets each transaction's isolation level. ``driver`` sends the statements around a handler.
    ``kept_connections`` lets a busy consumer use one checkout for many transactions.
 6. ``routing``: chooses the inbox's connection when the handler's session uses several.
 7. ``server_sessions``: kills the database session of a handler that has timed out.

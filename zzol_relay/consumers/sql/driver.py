@@ -1,4 +1,4 @@
-"""Send per-event savepoint statements directly to the driver, which uses far less CPU than going through SQLAlchemy."""
+"""Send the statements of each event directly to the driver, which uses far less CPU than going through SQLAlchemy."""
 
 from __future__ import annotations
 
@@ -6,6 +6,25 @@ from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.database.connections.errors import is_missing_savepoint
+from zzol_relay.base.database.sqlalchemy_private import raise_as_sqlalchemy
+
+
+def literal(text: str) -> str:
+    """Write ASCII text as a MySQL literal that needs no escaping, whatever the SQL mode and the character set."""
+    return f"_utf8mb4 x'{text.encode().hex()}'"
+
+
+def write_on_driver(connection: Connection, statement: str) -> int:
+    """Execute a statement that returns no rows, without SQLAlchemy's statement listeners. Return its row count."""
+    cursor = None
+    try:
+        cursor = connection.connection.cursor()
+        cursor.execute(statement)
+        row_count = cursor.rowcount
+        cursor.close()
+    except BaseException as error:
+        raise_as_sqlalchemy(connection, error, statement, cursor)
+    return row_count
 
 
 def send_to_driver(connection: Connection, statement: str) -> None:

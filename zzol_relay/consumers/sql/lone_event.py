@@ -4,23 +4,25 @@ One statement replaces the three that check for lost commits, lock the checkpoin
 stamps the checkpoint only if the event is next in its channel, isn't in the inbox, wasn't overtaken, and no data was
 lost. It returns no rows, so in every other case the caller falls back to the three statements.
 
-- The statement doesn't advance the checkpoint, because a handler may commit and then fail.
+- The statement advances the checkpoint only for a ``reservation``, because a handler may commit and then fail.
 - It reads the inbox through a join with the checkpoint. That makes it a locking read, which happens after the
   checkpoint is locked and sees the latest commit. A subquery would read a snapshot, and could miss a dead letter
   committed just before the lock was acquired.
 - It requires READ COMMITTED. At a higher isolation level, the subqueries in an INSERT would lock outbox rows.
+- It avoids parameters. asyncmy can prepare statements that have some, which would fill the application's cache.
 """
+
+# ruff: noqa: S608 - the statement holds only names of tables, numbers and hexadecimal literals
 
 from __future__ import annotations
 
 import uuid
-from datetime import datetime
+from typing import NamedTuple
 
 from sqlalchemy import Connection, Table
 
-from zzol_relay.base.database.connections.binary_values import bytes_safe
-from zzol_relay.base.database.connections.one_trip import Sql
-from zzol_relay.base.database.tables import Tables
+from zzol_relay.base.database.connections.interrupted import OutOfStepError
+from zzol_relay.consumers.sql.driver import literal, write_on_driver
 
 _MAX_CLOCK_ERROR_SECONDS = 0.1
 _INSERTED = 1
@@ -28,51 +30,62 @@ _UPDATED = 2
 """The row counts that MySQL reports for an upsert."""
 
 
-def lock_if_next(
-    connection: Connection,
-    tables: Tables,
-    *,
-    consumer: str,
-    lane: str,
-    sequence: int,
-    event_id: uuid.UUID,
-    stamp: datetime,
-    condition: Sql,
-    is_dead: bool = False,
-) -> bool:
+class LoneEvent(NamedTuple):
+    """An event, with its consumer as a SQL literal. ``stamp`` is our estimate of the database time."""
+
+    checkpoint: str
+    inbox: str
+    """The tables' qualified names."""
+    consumer: str
+    lane: str
+    sequence: int
+    event_id: uuid.UUID
+    stamp: str
+
+
+def lock_if_next(connection: Connection, event: LoneEvent, condition: str, *, is_dead: bool, advances: bool) -> bool:
     """Lock and stamp the lane's checkpoint if the event is new and next in sequence. Return whether that succeeded.
 
-    ``stamp`` is our estimate of the database time. The result is also False if the estimate is inaccurate, or if
-    ``condition`` doesn't hold. With ``is_dead``, the event must be in the inbox as a dead letter instead of being new.
+    The result is also False if the estimated time is inaccurate, or if ``condition`` doesn't hold. With ``is_dead``,
+    the event must be in the inbox as a dead letter instead of being new. ``advances`` requires an ASCII lane.
     """
-    checkpoint = qualified_name(connection, tables.checkpoint)
-    inbox = qualified_name(connection, tables.inbox)
-    at = stamp.isoformat(" ")
+    checkpoint, inbox, consumer, name, sequence, event_id, stamp = event
+    # Other text must pass through the connection's character set, as in all other statements, to name the same row.
+    lane, values = (literal(name), ()) if name.isascii() else ("%s", (name, name))
     is_new_lane = sequence == 1 and not is_dead
+    of_lane = f"held.consumer = {consumer} AND held.channel = {lane}"
     if is_new_lane:
         # There is no checkpoint to join yet. If another process creates one concurrently, the row count reveals it.
-        is_next = Sql(
-            "WHERE held.consumer = %s AND held.channel = %s HAVING COUNT(*) = 0"  # noqa: S608
-            f" AND NOT EXISTS (SELECT 1 FROM {inbox} WHERE consumer = %s AND event_id = %s)",
-            (consumer, lane, consumer, event_id.bytes),
+        is_next = (
+            f"WHERE {of_lane} HAVING COUNT(*) = 0"
+            f" AND NOT EXISTS (SELECT 1 FROM {inbox} WHERE consumer = {consumer} AND event_id = x'{event_id.hex}')"
         )
     else:
         in_inbox = "done.outcome = 'dead'" if is_dead else "done.event_id IS NULL"
-        is_next = Sql(
-            f"LEFT JOIN {inbox} AS done ON done.consumer = held.consumer AND done.event_id = %s"
-            f" WHERE held.consumer = %s AND held.channel = %s AND held.last_sequence = %s AND {in_inbox}"
-            " AND COALESCE(held.last_applied, 0) < %s",
-            (event_id.bytes, consumer, lane, sequence - 1, sequence),
+        is_next = (
+            f"LEFT JOIN {inbox} AS done ON done.consumer = held.consumer AND done.event_id = x'{event_id.hex}'"
+            f" WHERE {of_lane} AND held.last_sequence = {sequence - 1} AND {in_inbox}"
+            f" AND COALESCE(held.last_applied, 0) < {sequence}"
         )
+    # One column is enough, because a checkpoint that has moved on its own counts as applied (see ``last_applied``).
+    advance = f", last_sequence = {sequence}" if advances and not is_new_lane else ""
+    max_error = round(_MAX_CLOCK_ERROR_SECONDS * 1e6)
     statement = (
-        f"INSERT INTO {checkpoint} (consumer, channel, last_sequence, updated_at)"  # noqa: S608
-        f" SELECT %s, %s, 0, %s FROM {checkpoint} AS held {is_next.text}"
-        f" AND TIMESTAMPDIFF(MICROSECOND, %s, UTC_TIMESTAMP(6)) BETWEEN 0 AND %s AND {condition.text}"
-        " FOR UPDATE NOWAIT ON DUPLICATE KEY UPDATE updated_at = %s"
+        f"INSERT INTO {checkpoint} (consumer, channel, last_sequence, updated_at)"
+        f" SELECT {consumer}, {lane}, {int(advances)}, '{stamp}' FROM {checkpoint} AS held {is_next}"
+        f" AND TIMESTAMPDIFF(MICROSECOND, '{stamp}', UTC_TIMESTAMP(6)) BETWEEN 0 AND {max_error} AND {condition}"
+        f" FOR UPDATE NOWAIT ON DUPLICATE KEY UPDATE updated_at = '{stamp}'{advance}"
     )
-    values = (consumer, lane, at, *is_next.values, at, round(_MAX_CLOCK_ERROR_SECONDS * 1e6), *condition.values, at)
-    reply = bytes_safe(connection).exec_driver_sql(statement, values)
-    return reply.rowcount == (_INSERTED if is_new_lane else _UPDATED)
+    expected = _INSERTED if is_new_lane else _UPDATED
+    if not advances:
+        reply = connection.exec_driver_sql(statement, values, execution_options={"no_parameters": not values})
+        return reply.rowcount == expected
+    row_count = write_on_driver(connection, statement)
+    if row_count not in (0, expected, _UPDATED):
+        # The checkpoint may have advanced, in which case the slow path would take the event for a stale one.
+        connection.invalidate()
+        raise OutOfStepError
+    return row_count == expected
 
 
 def qualified_name(connection: Connection, table: Table) -> str:

@@ -131,19 +131,18 @@ class TransactionAdapter:
 
     @contextmanager
     def begin(
-        self, span: HandlerSpan, handler: Handler | None = None, *, may_keep: bool = False, checks_sharing: bool = False
+        self, span: HandlerSpan, handler: Handler | None = None, *, may_keep: bool = False
     ) -> Iterator[Transaction[HandlerCalls]]:
         """Open a transaction for handlers. Commit at the end of the block, or roll back on an exception.
 
         If ``handler`` is given, the transaction calls it instead of the consumer's handler. With ``may_keep``, it may
-        use a kept connection, and the caller must start again after a ``StaleConnectionError``. ``checks_sharing``
-        makes ``HandlerCalls.allows_sharing`` meaningful even if the consumer doesn't share transactions.
+        use a kept connection, and the caller must start again after a ``StaleConnectionError``.
         """
         shares = self.shares
         handler = handler or self._consumer.handler
         if self._consumer.begin is None:
             kept = self._kept if may_keep else None
-            opened = self._session_scope(span, handler, kept, checks_sharing=shares or checks_sharing)
+            opened = self._session_scope(span, handler, kept, shares=shares)
         else:
             opened = self._foreign_scope(span, handler)
         with opened as scope:
@@ -183,7 +182,7 @@ class TransactionAdapter:
 
     @contextmanager
     def _session_scope(
-        self, span: HandlerSpan, handler: Handler, kept: KeptConnections | None, *, checks_sharing: bool
+        self, span: HandlerSpan, handler: Handler, kept: KeptConnections | None, *, shares: bool
     ) -> Iterator[Scope]:
         consumer = self._consumer
         timeout = None if consumer.timeout is None else HandlerTimeout(consumer.name, consumer.timeout)
@@ -210,7 +209,7 @@ class TransactionAdapter:
                         routing=self._routing,
                         guard=guard,
                         timeout=timeout,
-                        checks_sharing=checks_sharing,
+                        shares=shares,
                     )
                 yield scope
                 scope.prepare_for_commit()
@@ -221,7 +220,7 @@ class TransactionAdapter:
                 scope.objects.undo_transaction()
             if kept is not None:
                 kept.count(is_reusable=False)
-                if borrower.got_stale_connection:
+                if borrower.got_stale_connection and not span.has_begun:
                     kept.return_all()
                     raise StaleConnectionError from error
             raise

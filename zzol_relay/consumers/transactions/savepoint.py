@@ -5,6 +5,8 @@ in the same transaction: a handler can catch a deadlock error and continue in a 
 
 The savepoint uses raw SQL, because ``Session.begin_nested()`` would trigger the application's ``after_commit``
 listeners.
+
+A lone event's ``reservation`` takes the savepoint's place, unless the handler sends an unusual command.
 """
 
 from __future__ import annotations
@@ -23,13 +25,14 @@ from zzol_relay.base.database.sqlalchemy_private import replace_execution_option
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.reporting.error_report import keeping_message
 from zzol_relay.consumers.sql.driver import send_to_driver
+from zzol_relay.consumers.sql.reservation import HANDLER_SAVEPOINT, Reservation
 from zzol_relay.consumers.timeouts import HandlerTimeout, HandlerTimeoutError
 from zzol_relay.consumers.transactions.guard import SessionGuard
 from zzol_relay.consumers.transactions.objects import ChangedObjects
 from zzol_relay.outbox.sessions import discard_callbacks
 
 _NO_LIMIT = nullcontext()
-_ROLLED_BACK = (
+ROLLED_BACK = (
     "the transaction was rolled back while the handler ran: by a deadlock, or by the handler itself;"
     " a handler must not roll back, and must not close its session"
 )
@@ -68,8 +71,11 @@ class Savepoints:
         """The connection's execution options as a successful handler left them, if it changed any."""
 
     @contextmanager
-    def around_handler(self, was_committed: Callable[[], bool]) -> Iterator[HandlerOutcome]:
-        send_to_driver(self._connection, "SAVEPOINT zzol_handler")
+    def around_handler(
+        self, was_committed: Callable[[], bool], reservation: Reservation | None
+    ) -> Iterator[HandlerOutcome]:
+        if reservation is None:
+            send_to_driver(self._connection, f"SAVEPOINT {HANDLER_SAVEPOINT}")
         timeout = self._timeout
         time_limit = _NO_LIMIT if timeout is None else timeout.enforce(self._connection)
         outcome = HandlerOutcome()
@@ -90,20 +96,20 @@ class Savepoints:
         # handler with a timeout never shares its transaction.
         if not isinstance(outcome.error, HandlerTimeoutError):
             self._guard.check(outcome.error)
-            outcome.committed = self._end(outcome.error, was_committed)
+            outcome.committed = self._end(outcome.error, was_committed, reservation)
 
     def restore_handler_options(self) -> None:
         """Give the last handler's execution options back to the commit, which may flush its changes."""
         if self.handler_options is not None:
             replace_execution_options(self._connection, self.handler_options)
 
-    def _end(self, error: Exception | None, was_committed: Callable[[], bool]) -> bool:
+    def _end(self, error: Exception | None, was_committed: Callable[[], bool], reservation: Reservation | None) -> bool:
         """Release the savepoint, or roll back to it. Returns whether the handler has committed the transaction."""
         connection = self._connection
         if connection.invalidated:
             raise ConnectionLostError("the connection to the database was lost while the handler ran") from error
         if connection.closed:
-            raise RolledBackError(_ROLLED_BACK) from error
+            raise RolledBackError(ROLLED_BACK) from error
         if not connection.in_transaction():
             # SQLAlchemy rolls back everything if a flush fails.
             raise error or RelayError("the handler caught the error of a flush; put that step into begin_nested()")
@@ -112,18 +118,35 @@ class Savepoints:
             # Keep the relay's statements from following the handler, for example into a tenant's database.
             self.handler_options = options if error is None else None
             replace_execution_options(connection, self._own_options)
-        survived = _try(connection, "RELEASE SAVEPOINT zzol_handler") if error is None else self._undo(error)
-        if survived:
+        if error is not None:
+            self._reset_session(error)
+        if reservation is not None and not reservation.has_savepoint:
+            return self._end_without_savepoint(error, was_committed, reservation)
+        if _try(connection, f"{'RELEASE' if error is None else 'ROLLBACK TO'} SAVEPOINT {HANDLER_SAVEPOINT}"):
             return False
         if error is not None:
             # Undo anything the handler wrote after the original transaction ended.
             connection.exec_driver_sql("ROLLBACK")
         if not was_committed():
-            raise RolledBackError(_ROLLED_BACK) from error
+            raise RolledBackError(ROLLED_BACK) from error
         return True
 
-    def _undo(self, failure: Exception) -> bool:
-        """Undo the handler's changes in the database and the session. Return False if the savepoint is gone."""
+    def _end_without_savepoint(
+        self, error: Exception | None, has_stamp: Callable[[], bool], reservation: Reservation
+    ) -> bool:
+        if error is None and reservation.is_held:
+            # Confirming the reservation will show whether the transaction has survived.
+            return False
+        if not has_stamp():
+            raise RolledBackError(ROLLED_BACK) from error
+        if error is None or reservation.is_held:
+            return False
+        # The server has refused the savepoint. If the timestamp outlasts a rollback, the handler has committed.
+        self._connection.exec_driver_sql("ROLLBACK")
+        return has_stamp()
+
+    def _reset_session(self, failure: Exception) -> None:
+        """Undo the failed handler's changes in the session, and close the savepoints that it has left open."""
         try:
             while (left_open := self._session.get_nested_transaction()) is not None:
                 left_open.rollback()
@@ -134,7 +157,6 @@ class Savepoints:
             self._objects.undo_handler()
         # They are all this handler's, because a successful handler with a callback is the last in its transaction.
         discard_callbacks(self._session)
-        return _try(self._connection, "ROLLBACK TO SAVEPOINT zzol_handler")
 
 
 def _try(connection: Connection, statement: str) -> bool:

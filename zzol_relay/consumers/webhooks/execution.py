@@ -103,8 +103,6 @@ _Steps = Transaction[_EventCollector]
 class WebhookExecution:
     """Sends the requests of one webhook. Its transactions run on the relay's own ``database``."""
 
-    could_share = False
-
     def __init__(self, context: ConsumerContext, database: Database, stores: ConsumerStores) -> None:
         consumer = context.consumer
         assert consumer.webhook is not None

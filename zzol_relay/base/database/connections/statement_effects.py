@@ -60,6 +60,11 @@ _ROLLBACK_TO = re.compile(
     _FLAGS,
 )
 _ORDINARY = re.compile(rf"{_PREFIX} (?:SELECT|INSERT|UPDATE|DELETE|REPLACE|WITH) \b".encode(), _FLAGS)
+_NEVER_COMMITS = re.compile(
+    rf"(?> [\s(] | {_COMMENT} )*+ (?:SELECT|INSERT|UPDATE|DELETE|REPLACE|WITH|SHOW|GET|DO) \b".encode(), _FLAGS
+)
+_SET_VARIABLE = re.compile(rf"{_GAP}*+ SET \s+ (?: @(?!@) | SESSION \s+ \w+_TIMEOUT \b)".encode(), _FLAGS)
+_MAY_HIDE_COMMIT = re.compile(rb"AUTOCOMMIT | (?<![@\w]) (?:PASSWORD|ROLE|CALL|EXECUTE) \b | /\*M?!", _FLAGS)
 _MAY_SET_LEVEL = re.compile(rb"ISOLATION | AUTOCOMMIT | \b (?:CALL|EXECUTE) \b", _FLAGS)
 """A procedure or a prepared statement can set the level too."""
 _MAY_SET_IDLE_TIMEOUT = re.compile(rb"\b (?:WAIT_TIMEOUT | IDLE_\w+_TIMEOUT | CALL | EXECUTE) \b", _FLAGS)
@@ -91,6 +96,19 @@ def effect_of(sql: str | bytes) -> Effect:
         if _MAY_COMMIT.match(text, start, end):
             return Effect.MAY_COMMIT
     return Effect.UNKNOWN
+
+
+def stays_in_transaction(sql: str | bytes) -> bool:
+    """Return whether this is one statement that leaves savepoints alone, and ends the transaction only by failing."""
+    text = sql.encode(errors="replace") if isinstance(sql, str) else sql
+    # Where a string with a backslash ends depends on the SQL mode, so any semicolon beside it may end a statement.
+    if b";" in text and (b"\\" in text or may_have_several_results(text)):
+        return False
+    if _NEVER_COMMITS.match(text):
+        return True
+    # A SET STATEMENT prefix may seem to end at a later FOR, and a SET may have further assignments.
+    is_known = _ORDINARY.match(text) or _SET_VARIABLE.match(text)
+    return bool(is_known) and not _MAY_HIDE_COMMIT.search(text) and effect_of(text) is not Effect.MAY_COMMIT
 
 
 def savepoint_to_undo(sql: str | bytes) -> str | None:

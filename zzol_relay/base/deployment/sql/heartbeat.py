@@ -160,8 +160,6 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     """The process's Redis URL with the password removed, for display to operators."""
     ignoring: Sequence[str] = ()
     """The consumers that ignore most entries of a busy stream."""
-    could_share: Sequence[str] = ()
-    """The consumers that commit each event by default, although their handlers could share a transaction."""
     recurring: Mapping[str, str] = {}
     """The cron expression and time zone of each recurring event that a process of release 1.11 declares."""
     recurring_digest: str = ""
