@@ -6,6 +6,7 @@ import time
 from contextlib import closing
 
 import pytest
+from redis import Redis
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
@@ -66,6 +67,30 @@ async def test_a_restart_of_redis_is_reported_once(
     assert sorted(warnings(caplog)) == ["Redis is available again", "Redis is unavailable", "Redis lost data"]
     (incident,) = read_history(database, Period(24, 1)).incidents
     assert (incident.lost_data, incident.ended > incident.began) == (True, True)
+
+
+@ON_ONE_DATABASE
+@pytest.mark.extended
+@pytest.mark.usefixtures("relay_tables")
+async def test_a_renewal_that_notices_an_emptied_redis_first_does_not_report_a_lost_lease(
+    engine, make_relay, own_redis, caplog, monkeypatch
+):
+    readers = []
+
+    async def only_keep_the_lease(reader):
+        readers.append(reader)
+        await until(lambda: not reader._has_lease)
+
+    monkeypatch.setattr(ShardReader, "_read_new_entries", only_keep_the_lease)
+    relay = make_relay(engine, [Stream(name="room", groups=True)], redis_url=own_redis.url, start=False)
+    relay.consumer("billing", stream="room")(lambda session, event: None)
+    await asyncio.to_thread(outbox.record, relay, engine)
+    async with relay:
+        await until(lambda: readers)
+        with Redis.from_url(own_redis.url) as client:
+            client.flushall()
+        await until(lambda: len(readers) > 1)
+    assert "the consumer lost its lease on a shard" not in warnings(caplog)
 
 
 @pytest.mark.extended
