@@ -1,4 +1,4 @@
-"""The upgrade page spells out every database privilege that a user of release 1.11 lacks."""
+"""The upgrade pages spell out every database privilege that a user of release 1.11 lacks."""
 
 import re
 import subprocess
@@ -23,11 +23,12 @@ def privileges(sql):
 
 
 @pytest.mark.parametrize("role", ["app", "worker", "operator", "procedures", "caller", "one-user"])
-def test_the_old_grants_and_the_page_cover_the_new_ones(role):
+def test_the_old_grants_and_the_pages_cover_the_new_ones(role):
     require_commit(RELEASE_1_11)
     file = f"docs/deploy/grants-{role}.sql"
     old = subprocess.check_output(["git", "show", f"{RELEASE_1_11}:{file}"], cwd=ROOT, text=True)
-    granted = privileges(old) | privileges((ROOT / "docs/running/upgrading.md").read_text(encoding="utf-8"))
+    pages = "".join(page.read_text(encoding="utf-8") for page in ROOT.glob("docs/running/upgrading*.md"))
+    granted = privileges(old) | privileges(pages)
     needed = privileges((ROOT / file).read_text(encoding="utf-8"))
     assert needed
     assert [each for each in sorted(needed) if each not in granted and (*each[:3], "") not in granted] == []
