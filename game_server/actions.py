@@ -137,7 +137,8 @@ class Actions:
 
     async def _create(self, name: str, secret: str | None) -> messages.Seat:
         """Create a room. During a Redis outage, its event waits in the outbox and the room opens later."""
-        seed, key = secrets.token_bytes(16), secrets.token_bytes(32)
+        seed = secrets.token_bytes(16)
+        key = secrets.token_bytes(32)
         player = _player_id(key, secret or secrets.token_hex(16), barred=())
         for attempt in range(_CODE_ATTEMPTS):
             created = events.Created(

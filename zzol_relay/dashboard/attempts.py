@@ -45,7 +45,8 @@ def explain_waits(parts: DashboardTools, settings: Settings, waiting: Sequence[J
     blocks = settings_among(instances, parts.stored_settings(), settings).on_dead_letter == "block"
     store = parts.retries.store
     event_ids = [item.event_id for item in waiting if item.event_id]
-    pauses, now = parts.pauses.list(), store.now()
+    pauses = parts.pauses.list()
+    now = store.now()
     unpublished_before = store.unpublished_predecessors(event_ids, blocks=blocks)
     retries = [each for each in store.of_events(event_ids) if each.status == RETRYING and each.next_at > now]
     delayed = {(each.consumer, each.event_id): each for each in retries}
@@ -68,7 +69,8 @@ def explain_waits(parts: DashboardTools, settings: Settings, waiting: Sequence[J
 
 
 def _describe_delay(retry: Retry) -> str:
-    until, reason = format_time(retry.next_at), retry.last_error.removeprefix(Wait.ASKED.prefix(""))
+    until = format_time(retry.next_at)
+    reason = retry.last_error.removeprefix(Wait.ASKED.prefix(""))
     if reason != retry.last_error:
         return f"Postponed until {until}: {reason}"
     return f"Next attempt at {until}. Latest error: {reason}"

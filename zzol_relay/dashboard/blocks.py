@@ -59,8 +59,10 @@ class _BlockPages:
         return await self._render(request, viewer, request.query_params)
 
     async def confirm_add(self, request: Request, viewer: Viewer) -> Response:
-        site, values = self._site, request.query_params
-        typed, channel = values.get("target", ""), trim(values.get("channel", ""))
+        site = self._site
+        values = request.query_params
+        typed = values.get("target", "")
+        channel = trim(values.get("channel", ""))
         try:
             until = _end_of(values.get("duration", ""))
             await site.fetch(site.parts.blocks.check, trim(typed), channel or None)
@@ -78,7 +80,9 @@ class _BlockPages:
 
     async def add(self, request: Request, viewer: Viewer, form: Form) -> Response:
         # The confirmation has settled the user's exact ID.
-        user, channel, duration = form.get("user"), trim(form.get("channel")), form.get("duration")
+        user = form.get("user")
+        channel = trim(form.get("channel"))
+        duration = form.get("duration")
         add = self._site.parts.blocks.add
         try:
             longer = await self._site.fetch(add, user, channel or None, _end_of(duration), actor=actor(viewer))
@@ -90,7 +94,8 @@ class _BlockPages:
         return redirect(request, "/blocks", done="kept" if longer else "add", target=user, channel=channel)
 
     async def confirm_lift(self, request: Request, viewer: Viewer) -> Response:
-        user, channel = request.query_params.get("target", ""), request.query_params.get("channel", "")
+        user = request.query_params.get("target", "")
+        channel = request.query_params.get("channel", "")
         block = await self._site.fetch(self._site.parts.blocks.get, user, channel)
         if block is None:
             return redirect(request, "/blocks", done="lift", target=user, channel=channel, **_place(request))
@@ -103,7 +108,8 @@ class _BlockPages:
         )  # fmt: skip
 
     async def lift(self, request: Request, viewer: Viewer, form: Form) -> Response:
-        lift, channel = self._site.parts.blocks.lift, form.get("channel")
+        lift = self._site.parts.blocks.lift
+        channel = form.get("channel")
         try:
             user = orjson.loads(form.get("user"))
             since = datetime.fromisoformat(form.get("since"))
@@ -119,8 +125,10 @@ class _BlockPages:
     async def _render(
         self, request: Request, viewer: Viewer, values: Mapping[str, str], status: int = 200, error: str = ""
     ) -> Response:
-        site, blocks = self._site, self._site.parts.blocks
-        wanted, first = values.get("user", ""), parse_number(values.get("first", "")) or 0
+        site = self._site
+        blocks = site.parts.blocks
+        wanted = values.get("user", "")
+        first = parse_number(values.get("first", "")) or 0
         if trim(wanted):
             pages = [await site.fetch(blocks.page, user, 0, first + _PAGE_SIZE) for user in _spellings(wanted)]
             total = sum(count for count, _ in pages)
@@ -128,7 +136,8 @@ class _BlockPages:
         else:
             wanted = ""
             total, listed = await site.fetch(blocks.page, None, first, _PAGE_SIZE)
-        target, channel = values.get("target", ""), values.get("channel", "")
+        target = values.get("target", "")
+        channel = values.get("channel", "")
         done = target and values.get("done")
         return site.render(
             request, "blocks.html", viewer, status=status, error=error, blocks=listed, total=total, user=wanted,
@@ -138,7 +147,7 @@ class _BlockPages:
 
 
 def _spellings(typed: str) -> list[str]:
-    """Return the user IDs that an operator may mean. A space is usually a slip, but it can also mark an impostor."""
+    """Return the user IDs that an operator may mean. A space is usually a typo, but it can also mark an impostor."""
     return list(dict.fromkeys([trim(typed), typed]))
 
 

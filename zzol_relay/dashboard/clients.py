@@ -95,12 +95,16 @@ class _ClientPages:
         )
 
     async def disconnect(self, request: Request, viewer: Viewer, form: Form) -> Response:
-        disconnect, client, channel = self._site.parts.clients.disconnect, form.get("client"), form.get("channel")
+        disconnect = self._site.parts.clients.disconnect
+        client = form.get("client")
+        channel = form.get("channel")
         await self._site.fetch(disconnect, client, reconnect=bool(form.get("reconnect")), actor=actor(viewer))
         return redirect(request, "/websockets/room" if channel else "/websockets", channel=channel, closed=client)
 
     async def publish(self, request: Request, viewer: Viewer, form: Form) -> Response:
-        publish, channel, text = self._site.parts.clients.publish_test, form.get("channel"), form.get("data")
+        publish = self._site.parts.clients.publish_test
+        channel = form.get("channel")
+        text = form.get("data")
         try:
             await self._site.fetch(publish, channel, JsonText(text.encode()), actor=actor(viewer))
         except (InvalidEventError, ConfigurationError, PausedError) as error:

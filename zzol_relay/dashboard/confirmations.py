@@ -4,11 +4,6 @@ An action applies to the selected rows, to the results of a payload search or an
 match a filter. The confirmation page changes nothing, so it is an ordinary URL that Back can return to. Its form
 records what the operator saw: the time, the number of rows, and where possible the rows themselves. It also chooses the
 job's ID, so sending it twice leads to the same job.
-
-Fold similar errors in a preview, so that one "HTTP 500" stands out among 150 "HTTP 404"s with different IDs.
-
-Error groups can't do this: they ignore numbers such as status codes, yet are split by IDs that contain letters. Folding
-only affects the display, never which events are selected, and each line expands to show its exact messages.
 """
 
 from __future__ import annotations
@@ -388,7 +383,9 @@ class FoldedMessage:
 def fold(errors: Iterable[str]) -> list[FoldedMessage]:
     """Fold the errors into preview lines, most frequent first.
 
-    Among messages with the same first word and punctuation, a word that has over ten variants becomes ``…``.
+    Among messages with the same first word and punctuation, a word that has over ten variants becomes ``…``. One
+    "HTTP 500" thus stands out among 150 "HTTP 404"s with different IDs. Error groups can't do this: they ignore
+    numbers such as status codes, yet are split by IDs that contain letters.
     """
     counts = Counter(errors)
     by_shape = defaultdict(list)

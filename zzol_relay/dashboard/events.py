@@ -89,8 +89,10 @@ class EventPages:
 
     async def find(self, request: Request, viewer: Viewer) -> Response:
         """Search recorded and direct events. The ``only`` and ``after`` parameters page through one of the two."""
-        wanted, only, after = (trim(request.query_params.get(name, "")) for name in ("q", "only", "after"))
-        wanted, parts = wanted[:_MAX_QUERY_LENGTH], self._site.parts
+        parts = self._site.parts
+        wanted = trim(request.query_params.get("q", ""))[:_MAX_QUERY_LENGTH]
+        only = request.query_params.get("only", "")
+        after = request.query_params.get("after", "")
         event_id = parse_event_id(wanted)
         is_known = event_id is not None and not only and await self._site.fetch(self._has_row, event_id)
         if is_known:

@@ -96,7 +96,8 @@ class HistoryPage:
     def _incident_rows(self, history: History) -> list[_IncidentRow]:
         """List the newest incidents. A remedy or an unresolved loss belongs to the last data loss before it."""
         incidents = history.incidents[::-1][:_MAX_LISTED_INCIDENTS]
-        remedies, unresolved = [], None
+        remedies = []
+        unresolved = None
         if any(each.lost_data for each in incidents):
             since = history.start_of(0).replace(tzinfo=None)
             remedies = self._site.parts.audit.of_actions(("republish", "dismiss-loss"), since, _MAX_REMEDIES)

@@ -15,7 +15,6 @@ from zzol_relay.operations.sql.logouts import LogoutStore
 
 _log = get_logger("zzol_relay.dashboard")
 
-
 _CACHE_SECONDS = 3.0
 _REFRESH_WAIT_SECONDS = 2.0
 """If a refresh takes longer, pages use the cached logouts, because the overview must work without the database."""

@@ -45,7 +45,8 @@ class PausePages:
 
     async def pause(self, request: Request, viewer: Viewer, form: Form) -> Response:
         pauses = self._site.parts.pauses
-        subject, reason = _subject(form.get("subject")), trim(form.get("reason"))
+        subject = _subject(form.get("subject"))
+        reason = trim(form.get("reason"))
         try:
             is_new = await self._site.fetch(pauses.pause, *subject, reason=reason, actor=actor(viewer))
         except ConfigurationError as error:

@@ -47,7 +47,8 @@ class _ScheduledPages:
     async def _render(self, request: Request, viewer: Viewer, status: int = 200, error: str = "") -> Response:
         finder = self._site.parts.scheduled
         place = _place(request)
-        search, offset = place["q"], place["from"]
+        search = place["q"]
+        offset = place["from"]
         rows = await self._site.fetch(finder.search, search, offset, _PAGE_SIZE + 1)
         later = urlencode({"q": search, "from": offset + _PAGE_SIZE}) if len(rows) > _PAGE_SIZE else ""
         schedules = [] if offset else await self._site.fetch(self._site.parts.recurring.list)
@@ -89,7 +90,8 @@ class _ScheduledPages:
         return redirect(request, "/scheduled", canceled=event_id, **_place(request))
 
     async def confirm_retire(self, request: Request, viewer: Viewer) -> Response:
-        channel, type = request.query_params.get("channel", ""), request.query_params.get("type", "")
+        channel = request.query_params.get("channel", "")
+        type = request.query_params.get("type", "")
         schedule = await self._site.fetch(self._site.parts.recurring.get, channel, type)
         if schedule is None:
             return redirect(request, "/scheduled", retired=type, channel=channel, **_place(request))
@@ -100,7 +102,9 @@ class _ScheduledPages:
         )  # fmt: skip
 
     async def retire(self, request: Request, viewer: Viewer, form: Form) -> Response:
-        recurring, channel, type = self._site.parts.recurring, form.get("channel"), form.get("type")
+        recurring = self._site.parts.recurring
+        channel = form.get("channel")
+        type = form.get("type")
         try:
             await self._site.fetch(recurring.retire, channel, type, actor(viewer))
         except NotRetiredError as error:
