@@ -232,6 +232,27 @@ async def test_an_operator_sees_rooms_and_slow_clients_and_acts_on_them(serve, r
         clients.publish_test("room:B", 1)
 
 
+@pytest.mark.extended
+async def test_the_dashboard_says_whether_a_disconnected_client_is_gone(serve, redis_client):
+    server = await serve(max_buffered=10_000_000)
+    ann, snail = await server.peer("B"), await server.deaf_peer("snail")
+    add(redis_client, "A", *["x" * 50_000] * 30)
+    clients = server.relay.clients
+    await until(lambda: clients.members("room:B") and any(hub.slow for hub in clients.hubs().values()))
+
+    def operate():
+        with served(server.relay.dashboard(password=PASSWORD)) as port:
+            admin = Visitor(port)
+            admin.log_in()
+            assert "still listed" in admin.get(f"/websockets?closed={snail.id}").text
+            assert "still listed" in admin.get(f"/websockets/room?channel=room:B&closed={ann.id}").text
+            result = admin.post("/websockets/disconnect", {"channel": "room:B", "client": ann.id}).headers["Location"]
+            assert "no longer lists it" in admin.get(result).text
+
+    await asyncio.to_thread(operate)
+    assert await ann.closed() == 3503
+
+
 @pytest.mark.parametrize("bad", [object(), "\ud800"], ids=["object", "surrogate"])
 async def test_info_that_is_not_json_is_left_out(serve, caplog, bad):
     def subscribe(member):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections import Counter
 from urllib.parse import urlencode
 
@@ -21,6 +23,9 @@ from zzol_relay.operations.formatting import parse_number
 
 _PAGE_SIZE = 30
 _MAX_SLOWEST = 10
+_CLOSE_WAIT_SECONDS = 3.0
+"""How long Disconnect waits for the client to leave its list. Hubs report their slow clients once a second."""
+_POLL_SECONDS = 0.25
 _TRANSPORTS = {"websocket": "WebSocket", "http_stream": "HTTP stream", "sse": "SSE", "events": "EventSource"}
 _REASONS = {
     "left": "Client left or lost its network",
@@ -68,7 +73,7 @@ class _ClientPages:
             request, "clients.html", viewer, hubs=hubs, rooms=rooms, total=total, first=first, page=_PAGE_SIZE,
             slowest=slowest[:_MAX_SLOWEST],
             closed=[(_REASONS.get(why, why), count) for why, count in closed.most_common()],
-            transport=_transport, closed_client=request.query_params.get("closed"),
+            transport=_transport, closing=await self._closing(request, ""),
         )  # fmt: skip
 
     async def room(self, request: Request, viewer: Viewer) -> Response:
@@ -83,7 +88,7 @@ class _ClientPages:
         return site.render(
             request, "room.html", viewer, status=status, error=error, data=data, channel=channel, hubs=hubs,
             members=members[first : first + _PAGE_SIZE], total=len(members), first=first, page=_PAGE_SIZE,
-            done=request.query_params.get("done"), closed_client=request.query_params.get("closed"),
+            done=request.query_params.get("done"), closing=await self._closing(request, channel),
             transport=_transport,
         )  # fmt: skip
 
@@ -99,7 +104,23 @@ class _ClientPages:
         client = form.get("client")
         channel = form.get("channel")
         await self._site.fetch(disconnect, client, reconnect=bool(form.get("reconnect")), actor=actor(viewer))
+        deadline = time.monotonic() + _CLOSE_WAIT_SECONDS
+        while await self._is_listed(client, channel) and time.monotonic() < deadline:
+            await asyncio.sleep(_POLL_SECONDS)
         return redirect(request, "/websockets/room" if channel else "/websockets", channel=channel, closed=client)
+
+    async def _closing(self, request: Request, channel: str) -> tuple[str, bool] | None:
+        """Return the client that the operator has just disconnected, and whether its hub still lists it."""
+        client = request.query_params.get("closed")
+        return (client, await self._is_listed(client, channel)) if client else None
+
+    async def _is_listed(self, client: str, channel: str) -> bool:
+        """Return whether the client is a member of the channel or, without a channel, one of the slow clients."""
+        clients = self._site.parts.clients
+        if channel:
+            return any(each.client == client for each in await self._site.fetch(clients.members, channel))
+        hubs = await self._site.fetch(clients.hubs)
+        return any(each.client == client for hub in hubs.values() for each in hub.slowest)
 
     async def publish(self, request: Request, viewer: Viewer, form: Form) -> Response:
         publish = self._site.parts.clients.publish_test
