@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.dashboard import PASSWORD, READONLY, Visitor, served
 from tests.support.databases import ON_ONE_DATABASE
-from tests.support.outbox import STREAMS, execute, make_dead, record
+from tests.support.outbox import STREAMS, add_consumer_dead_letter, execute, make_dead, record
 from zzol_relay import ConfigurationError, Relay
 from zzol_relay.cli.dashboard import under_prefix
 from zzol_relay.dashboard.headers import POLICY
@@ -155,3 +155,15 @@ def test_dead_letters_page_by_page(producer, engine, admin):
     assert "No dead letters in the outbox match" in admin.get("/dead-letters?error=nothing").text
     assert admin.get("/dead-letters?older_than=soon").status == 400
     assert "is not a name" in admin.get("/dead-letters?channel=:A").text
+
+
+@pytest.mark.parametrize("key", ["#ann", "ann@example.com", "우리 방"])
+def test_the_channel_filter_takes_any_key(engine, admin, key):
+    add_consumer_dead_letter(engine, 1, channel=f"orders:{key}")
+    add_consumer_dead_letter(engine, 2)
+    assert admin.query("/consumer-dead-letters", {"channel": key}).text.count('name="id"') == 1
+    for path in ("/dead-letters", "/retries", "/undone"):
+        assert admin.query(path, {"channel": key}).status == 200
+    assert (
+        "Discard 1 " in admin.query("/consumer-dead-letters/preview", {"channel": key, "do": "discard-matching"}).text
+    )

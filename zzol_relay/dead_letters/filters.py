@@ -43,7 +43,7 @@ class DeadLetterFilter:
 
     def __post_init__(self) -> None:
         if self.channel is not None:
-            validate_channel(self.channel)
+            self._validate_channel(self.channel)
         if self.error is not None and not self.error.strip():
             raise ConfigurationError("the error filter is empty, so it would match everything; leave it out")
         for name in ("type", "consumer"):
@@ -55,6 +55,9 @@ class DeadLetterFilter:
         if isinstance(self.failed_before, datetime) and self.failed_before.utcoffset():
             # The database drivers ignore the time zone.
             object.__setattr__(self, "failed_before", self.failed_before.astimezone(UTC))
+
+    def _validate_channel(self, channel: str) -> None:
+        validate_channel(channel)
 
     def given(self) -> dict[str, Any]:
         """Return the fields that are set, as a dict."""

@@ -44,6 +44,7 @@ from zzol_relay.base.database.job_items import Outcome
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import in_stream, key_of
 from zzol_relay.base.errors import ConfigurationError, DeadLetterError
+from zzol_relay.base.events.event import validate_channel
 from zzol_relay.base.log import get_logger
 from zzol_relay.dead_letters.filters import DeadLetterFilter, ErrorGroup
 from zzol_relay.dead_letters.job import Action, Job, JobItem, Skip, audit_summary
@@ -84,6 +85,10 @@ class FrozenFilter(DeadLetterFilter):
     frozen_at: datetime | None = None
     only_rows: frozenset[int] | None = None
     matches_key: bool = False
+
+    def _validate_channel(self, channel: str) -> None:
+        may_be_key = self.matches_key and ":" not in channel
+        validate_channel(f"stream:{channel}" if may_be_key else channel)
 
     def given(self) -> dict[str, Any]:
         """Return the fields that the audit log records."""
@@ -776,16 +781,21 @@ class FailureList(Generic[Letter, Id]):
             return or_(and_(key == position.key, id > position.id), key > position.key)
         return or_(and_(key == position.key, id < position.id), key < position.key)
 
+    def _in_channels(self, wanted: DeadLetterFilter, name: str) -> ColumnElement[bool]:
+        c = self._t.c
+        if ":" in name:
+            return c.channel == name
+        # The server refuses to compare an ASCII column with other text.
+        in_whole_stream = in_stream(c.stream_key, self._key_prefix, name) if name.isascii() else false()
+        matches_key = isinstance(wanted, FrozenFilter) and wanted.matches_key
+        return in_whole_stream | (key_of(c.channel) == name) if matches_key else in_whole_stream
+
     def _matching(self, wanted: DeadLetterFilter) -> list[ColumnElement[bool]]:
         """Return the filter's conditions that can't use an index."""
         c = self._t.c
         conditions: list[ColumnElement[bool]] = []
         if wanted.channel is not None:
-            is_stream = ":" not in wanted.channel
-            in_whole_stream = in_stream(c.stream_key, self._key_prefix, wanted.channel)
-            if isinstance(wanted, FrozenFilter) and wanted.matches_key:
-                in_whole_stream |= key_of(c.channel) == wanted.channel
-            conditions.append(in_whole_stream if is_stream else c.channel == wanted.channel)
+            conditions.append(self._in_channels(wanted, wanted.channel))
         if wanted.type is not None:
             conditions.append(c.event_type == wanted.type)
         if wanted.error is not None:
