@@ -16,8 +16,8 @@ DOCS = ROOT / "docs"
 SHOWN = re.compile(r"^<!-- (All|Part) of (\S+) -->\n```\w+\n(.*?)^```", re.MULTILINE | re.DOTALL)
 BLOCKS = {
     "tutorials/any-language.md": 2,
-    "examples/cards/README.md": 7,
-    "examples/chat/README.md": 3,
+    "examples/cards/README.md": 5,
+    "examples/chat/README.md": 2,
     "examples/any-language/game/README.md": 4,
 }
 
