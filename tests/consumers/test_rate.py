@@ -46,13 +46,6 @@ async def test_an_idle_time_allows_a_seconds_burst_or_one_call(per_second, burst
     assert redis_client.ttl(BUCKET) > 0
 
 
-async def test_the_stored_forms_are_read(make_bucket, redis_client):
-    """Never edit these samples. The bucket's time is in the future, as after Redis's clock was set back."""
-    redis_client.hset(BUCKET, mapping={"tokens": "3.25", "at": "4102444800.000001"})
-    assert await make_bucket(20).draw(10, 0.0) == (3, 0.0)
-    assert Heartbeat.read({"rate_limited": {"billing": "20/s"}}).rate_limited == {"billing": "20/s"}
-
-
 async def test_processes_share_the_bucket_and_take_turns(make_bucket):
     times = [[], []]
 

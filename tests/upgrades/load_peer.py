@@ -18,13 +18,13 @@ from sqlalchemy import create_engine, text
 from websockets.asyncio.server import serve
 
 import zzol_relay
-from zzol_relay import DeadLetterFilter, Relay, Stream, migrate
+from zzol_relay import DeadLetterFilter, Relay, RetryLater, Stream, migrate
 from zzol_relay.app.internals import process_of
 from zzol_relay.hub import Tokens
 from zzol_relay.outbox.recurring.sql.store import RecurringStore
 
 NAME = sys.argv[1]
-STREAMS = [Stream(name="room"), *(Stream(name=name, groups=True) for name in ("order", "payout", "sale"))]
+STREAMS = [Stream(name="room"), *(Stream(name=name, groups=True) for name in ("order", "payout", "sale", "stock"))]
 engine = create_engine(os.environ["DATABASE_URL"])
 read_schedules = RecurringStore.read
 
@@ -61,14 +61,15 @@ class Shop:
         relay.consumer("orders", stream="order", max_attempts=1)(handle)
         relay.consumer("payouts", stream="payout", max_attempts=5, retry_delay="1h", retry_delay_max="1h")(handle)
         relay.consumer("sales", stream="sale", max_attempts=1, on_give_up=refund, compensates=True)(handle)
+        relay.consumer("stock", stream="stock", max_attempts=1)(self._restock)
         relay.recurring("order:report", "hourly", cron="0 * * * *")
+        self._stopping = threading.Event()
         self._running = running = contextlib.AsyncExitStack()
         await running.enter_async_context(relay)
         self._hub = hub = await running.enter_async_context(relay.hub("room", tokens=Tokens({"k": b"k" * 32})))
         server = await running.enter_async_context(
             serve(hub.websocket_handler, "127.0.0.1", 0, **hub.websocket_options)
         )
-        self._stopping = threading.Event()
         self._load = asyncio.create_task(asyncio.to_thread(self._record_until_stopped))
         return server.sockets[0].getsockname()[1]
 
@@ -93,6 +94,16 @@ class Shop:
             self._record(connection, f"payout:{NAME}", "risky")
             self._record(connection, f"payout:{NAME}", "behind")
             self._record(connection, f"order:later-{NAME}", "timer", at=timedelta(days=1))
+
+    def leave_an_incident(self):
+        """Leave 25 dead letters in each of two channels."""
+        with self.relay.begin(engine) as connection:
+            for channel in 25 * ["stock:A", "stock:B"]:
+                self._record(connection, channel, "restocked")
+
+    def replay_the_incident(self):
+        with self._operator() as relay:
+            return relay.consumer_dead_letters.replay(DeadLetterFilter(consumer="stock"))
 
     async def block(self):
         await self._hub.block(f"blocked by {NAME}")
@@ -124,6 +135,15 @@ class Shop:
 
     def _operator(self):
         return Relay(os.environ["ADMIN_URL"], STREAMS, worker=False, redis_timeout=10)
+
+    def _restock(self, session, event):
+        """Fail unless replayed. A replay then keeps its transaction open until the test lets its number through."""
+        if not event.replayed:
+            raise TimeoutError("the warehouse does not answer")
+        note(session, event, event.type)
+        while event.sequence > session.scalar(text("SELECT last_sequence FROM gate")):
+            if self._stopping.wait(0.05):
+                raise RetryLater(after=0.1)
 
     def _record_until_stopped(self):
         for number in itertools.count():

@@ -1,4 +1,7 @@
-"""A busy deployment of release 2.0 follows the upgrade page, and then rolls back. Nothing is lost or doubled."""
+"""A busy deployment of release 2.0 follows the upgrade page, and then rolls back. Nothing is lost or doubled.
+
+It has timers, blocks, waiting retries and dead letters, and one replay is in progress throughout.
+"""
 
 import asyncio
 import re
@@ -22,6 +25,7 @@ TABLES = (
     "CREATE TABLE handled (id INT PRIMARY KEY AUTO_INCREMENT, event_id CHAR(36), channel VARCHAR(64), sequence INT,"
     " what VARCHAR(16), handler VARCHAR(8), KEY (event_id))",
     "CREATE TABLE bank AS SELECT 1 AS is_down",
+    "CREATE TABLE gate AS SELECT 0 AS last_sequence",
     "CREATE TABLE clock AS SELECT TIMESTAMP(UTC_DATE() - INTERVAL 1 DAY, '00:30') AS now",
 )
 
@@ -37,7 +41,7 @@ class Deployment:
         for statement in TABLES:
             execute(engine, statement)
         self._run(f"CREATE USER 'zzol_app'@'%' IDENTIFIED BY '{self.url.password}'")
-        for table in ("sent", "handled", "bank", "clock"):
+        for table in ("sent", "handled", "bank", "gate", "clock"):
             self._run(f"GRANT SELECT, INSERT ON `game`.{table} TO 'zzol_app'@'%'")
 
     def grant(self, page):
@@ -64,6 +68,12 @@ class Deployment:
             version("check_schedules")
         self.wait_for("handled WHERE what = 'hourly'", self.hours)
         self.wait_for("handled WHERE what = 'timer'", timers + 10)
+
+    def continue_the_replay(self):
+        """Let five more dead letters of each channel through."""
+        expected = self.count("handled WHERE what = 'restocked'") + 10
+        execute(self._engine, "UPDATE gate SET last_sequence = last_sequence + 5")
+        self.wait_for("handled WHERE what = 'restocked'", expected)
 
 
 def admitted(port, *users):
@@ -99,7 +109,10 @@ def test_an_upgrade_and_its_rollback_keep_all_work(tmp_path, engine, redis_serve
     old("check_schedules")
     old("leave_work")
     old("block")
-    deployment.wait_for("zzol_inbox_dead_letter", 1)
+    old("leave_an_incident")
+    deployment.wait_for("zzol_inbox_dead_letter", 51)
+    assert old("replay_the_incident") == 50
+    deployment.continue_the_replay()
     wait_until(waiting_retries, MAX_WAIT)
     retries = waiting_retries()
     deployment.run_for_an_hour(old)
@@ -109,8 +122,10 @@ def test_an_upgrade_and_its_rollback_keep_all_work(tmp_path, engine, redis_serve
     deployment.run_for_an_hour(old)
     port = new("start")
     deployment.run_for_an_hour(new, old)
+    deployment.continue_the_replay()
     old("stop")
     deployment.run_for_an_hour(new)
+    deployment.continue_the_replay()
     new("block")
     blocked = ["blocked by old", "blocked by new"]
     assert admitted(port, "ann", *blocked) == ["ann"]
@@ -120,15 +135,17 @@ def test_an_upgrade_and_its_rollback_keep_all_work(tmp_path, engine, redis_serve
     new("use_other_new_features")
     new("leave_work")
     blocked.append("blocked in a transaction")
-    deployment.wait_for("zzol_inbox_dead_letter", 3)
+    deployment.wait_for("zzol_inbox_dead_letter", 53)
     wait_until(lambda: len(waiting_retries()) == 2, MAX_WAIT)
     deployment.wait_for("zzol_relay_block WHERE revision IS NOT NULL", 3)
 
     # The rollback.
     port = old("start")
     deployment.run_for_an_hour(old, new)
+    deployment.continue_the_replay()
     new("stop")
     deployment.run_for_an_hour(old)
+    deployment.continue_the_replay()
     assert admitted(port, "ann", *blocked) == ["ann"]
     old("stop_recording")
 
@@ -148,6 +165,9 @@ def test_an_upgrade_and_its_rollback_keep_all_work(tmp_path, engine, redis_serve
 
     assert column(engine, "SELECT what FROM handled WHERE channel = 'sale:1' ORDER BY id") == ["refunded", "marker"]
     assert column(engine, "SELECT what FROM handled WHERE channel = 'order:named'") == ["named"]
+    replayed_by = column(engine, "SELECT handler FROM handled WHERE channel = 'stock:A' ORDER BY id")
+    assert (replayed_by[0], replayed_by[10], replayed_by[20]) == ("old", "new", "old")
+    assert column(engine, "SELECT outcome FROM zzol_relay_job_item WHERE consumer = 'stock'") == 50 * ["succeeded"]
     assert deployment.count("handled WHERE what = 'hourly'") == deployment.hours
     assert deployment.count("handled") == deployment.count("sent") + deployment.hours
     assert sorted(column(engine, "SELECT DISTINCT handler FROM handled")) == ["new", "old"]
