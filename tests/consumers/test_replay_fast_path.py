@@ -3,9 +3,10 @@
 import contextvars
 
 import pytest
+from sqlalchemy import event as events
 from sqlalchemy import text
 
-from tests.support.consumers import add_replays, commit_unnoticed, inbox, write
+from tests.support.consumers import SHARING, add_replays, commit_unnoticed, inbox, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.waiting import MAX_WAIT, wait_until
@@ -60,6 +61,16 @@ def test_a_replay_takes_five_statements_of_the_relay(engine, start_consumer):
     assert questions[-1] - questions[-2] == 5 + 1
     assert inbox(engine) == {"applied": 10}
     assert of_channel(engine, "inbox_checkpoint", "last_sequence", "B") == [5]
+
+
+@pytest.mark.parametrize("declare", [{}, SHARING], ids=["default", "shared"])
+def test_the_application_may_use_safe_updates(declare, engine, make_engine, start_consumer, effects):
+    own = make_engine(engine.url)
+    events.listen(own, "connect", lambda driver, entry: driver.cursor().execute("SET sql_safe_updates = 1"))
+    add_letters(engine, [("A", number) for number in range(1, 9)])
+    start_consumer(on=own, declare=declare)
+    wait_until_replayed(engine)
+    assert effects.of("A") == list(range(1, 9))
 
 
 def test_the_fast_path_applies_no_event_that_is_finished_or_overtaken(engine, start_consumer, effects):

@@ -45,8 +45,10 @@ def finish(
     if connection.dialect.name == "sqlite":
         return False
     items = tables.job_item
+    # With sql_safe_updates, MariaDB rejects a multi-table UPDATE even if it finds all its rows by key.
+    prefix = "SET STATEMENT sql_safe_updates = 0 FOR " if getattr(connection.dialect, "is_mariadb", False) else ""
     statement = (
-        f"UPDATE {qualified_name(connection, tables.inbox_dead_letter)} AS letter"  # noqa: S608
+        f"{prefix}UPDATE {qualified_name(connection, tables.inbox_dead_letter)} AS letter"  # noqa: S608
         f" LEFT JOIN {qualified_name(connection, items)} AS item FORCE INDEX (`ix_{items.name}_waiting`)"
         f" ON item.waits_for IN ({', '.join(map(literal, attempts))})"
         " SET letter.status = 'DONE', letter.updated_at = UTC_TIMESTAMP(6),"
