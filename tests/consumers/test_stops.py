@@ -10,6 +10,7 @@ from tests.consumers.stopping import shorten_stops
 from tests.support.consumers import KEY, add_entry, group_is_done, pending, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import until
+from zzol_relay import RetryLater
 
 pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("effects", "start_consumer")]
 
@@ -74,6 +75,27 @@ async def test_a_fourth_stop_leaves_an_open_dead_letter_without_the_callback(pay
         (letter,) = await asyncio.to_thread(relay.consumer_dead_letters.list)
     assert "interrupted by 4 stops" in letter.last_error
     assert (payouts.calls, payouts.given_up) == (5, [])
+
+
+async def test_a_failure_after_four_stops_keeps_its_postponed_callback(payouts, redis_client):
+    async def pay(session, event):
+        payouts.calls += 1
+        if payouts.calls <= 4:
+            await asyncio.Event().wait()
+        raise OSError("the bank is down")
+
+    async def give_up(session, event, error):
+        payouts.given_up.append(error)
+        if len(payouts.given_up) == 1:
+            raise RetryLater("not yet", after=0)
+
+    payouts.pay, payouts.give_up = pay, give_up
+    for calls in range(1, 5):
+        async with payouts.running():
+            await until(lambda calls=calls: payouts.calls == calls)
+    async with payouts.running():
+        await until(lambda: group_is_done(redis_client))
+    assert payouts.given_up == 2 * ["OSError: the bank is down"]
 
 
 async def test_a_crash_after_a_stop_still_calls_the_callback(payouts, redis_client):

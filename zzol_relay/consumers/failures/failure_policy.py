@@ -205,7 +205,7 @@ class FailurePolicy:
         (received,) = batch.entries
         try:
             stored = await self._recorder.last_error(received, self._settings.max_attempts)
-            stops = await self._recorder.stops(received)
+            stops = 0 if is_asked else await self._recorder.stops(received)
         except Exception as outage:
             return LaneResult(batch, FailureKind.OUTAGE_FOR_ALL, repr(outage), outage=outage, alone=True)
         crashed = f"delivered {received.deliveries - 1} times and never finished: does its handler end the process?"
