@@ -110,6 +110,17 @@ def test_what_holds_up_nothing(start_consumer, engine, effects, redis_client):
 
 
 @ON_ONE_DATABASE
+def test_a_letter_that_a_republish_has_applied_holds_up_nothing(start_consumer, engine, effects, redis_client):
+    add_numbers(redis_client, "A", [1, 2])
+    relay = start_consumer(fail_live, max_attempts=1)
+    first, second = letters_of(relay, 2)
+    add_entry(redis_client, "A", 1, sequence=1, id=str(first.event_id), replay="1")
+    effects.wait_for(1)
+    assert relay.consumer_dead_letters.store.older([second.id], except_for=()) == (0, [])
+    assert replay(relay, engine, [second.id]) == ["succeeded"]
+
+
+@ON_ONE_DATABASE
 @pytest.mark.parametrize("on_replay", ["apply", "decline"])
 def test_a_replay_may_overtake_if_someone_has_chosen_that(on_replay, start_consumer, engine, effects, redis_client):
     add_numbers(redis_client, "A", [1, 2])

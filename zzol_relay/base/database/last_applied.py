@@ -18,11 +18,15 @@ def last_applied(checkpoint: Table) -> ColumnElement[int]:
     return case((c.applied_as_of == c.last_sequence, stored), (stored > c.last_sequence, stored), else_=c.last_sequence)
 
 
-def is_overtaken(tables: Tables) -> ColumnElement[bool]:
-    """Build a condition for the dead letters whose consumer has applied a later event of the same channel."""
+def applied_in_channel(tables: Tables) -> ColumnElement[int]:
+    """Build ``last_applied`` for a dead letter's consumer and channel. It is NULL if they have no checkpoint."""
     letters = tables.inbox_dead_letter
     c = tables.checkpoint.c
     of_channel = (c.consumer == letters.c.consumer, c.channel == letters.c.channel)
-    applied = select(last_applied(tables.checkpoint)).where(*of_channel).correlate(letters).scalar_subquery()
+    return select(last_applied(tables.checkpoint)).where(*of_channel).correlate(letters).scalar_subquery()
+
+
+def is_overtaken(tables: Tables) -> ColumnElement[bool]:
+    """Build a condition for the dead letters whose consumer has applied a later event of the same channel."""
     # The comparison is NULL without a sequence number or a checkpoint.
-    return (letters.c.sequence < applied).is_(True)
+    return (tables.inbox_dead_letter.c.sequence < applied_in_channel(tables)).is_(True)

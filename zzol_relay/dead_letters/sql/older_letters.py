@@ -6,12 +6,12 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from sqlalchemy import select
+from sqlalchemy import func, select
 
 from zzol_relay.base.batches import batched
 from zzol_relay.base.database.by_key import MAX_KEYS, force_index
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.last_applied import is_overtaken
+from zzol_relay.base.database.last_applied import applied_in_channel
 from zzol_relay.base.database.row_status import Status
 
 
@@ -40,7 +40,7 @@ def find_older(database: Database, selection: Iterable[Selected]) -> OlderLetter
     for consumer, channels in by_consumer.items():
         for names in batched(list(channels), MAX_KEYS):
             left_out = defaultdict(list)
-            for id_, channel, sequence in _not_overtaken(database, consumer, names):
+            for id_, channel, sequence in _still_in_order(database, consumer, names):
                 if id_ not in channels[channel]:
                     left_out[channel].append((sequence, id_))
             for channel, others in left_out.items():
@@ -52,9 +52,11 @@ def find_older(database: Database, selection: Iterable[Selected]) -> OlderLetter
     return OlderLetters(held, older)
 
 
-def _not_overtaken(database: Database, consumer: str, channels: Iterable[str]) -> Iterable[tuple[int, str, int]]:
+def _still_in_order(database: Database, consumer: str, channels: Iterable[str]) -> Iterable[tuple[int, str, int]]:
     table = database.tables.inbox_dead_letter
     c = table.c
     chosen = select(c.id, c.channel, c.sequence).where(c.consumer == consumer, c.channel.in_(channels))
-    chosen = chosen.where(c.status == Status.DEAD_LETTER.value, c.sequence.is_not(None), ~is_overtaken(database.tables))
+    # A letter stays open if a republish applies its event, so it's not enough to leave out the overtaken ones.
+    is_unapplied = c.sequence > func.coalesce(applied_in_channel(database.tables), 0)
+    chosen = chosen.where(c.status == Status.DEAD_LETTER.value, is_unapplied)
     return database.read("dead_letters", force_index(chosen, table, f"ix_{table.name}_channel"))
