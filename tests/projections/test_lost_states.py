@@ -4,12 +4,13 @@ import asyncio
 import time
 
 import pytest
+from sqlalchemy import create_engine
 from sqlalchemy.exc import OperationalError
 
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.waiting import MAX_WAIT, until
-from zzol_relay import ConfigurationError, Event, Stream, stream_keys
+from zzol_relay import BrokerUnavailableError, ConfigurationError, Event, Stream, stream_keys
 from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.projections import lost_states, shard
 from zzol_relay.projections.shard import ProjectionShard
@@ -155,32 +156,32 @@ def fail(history, key):
     raise OperationalError("", (), Exception(2003, "Can't connect"))
 
 
-@pytest.mark.parametrize("returns", [True, False])
-async def test_it_waits_a_limited_time_for_the_database(played, redis_client, monkeypatch, returns):
-    redis_client.flushall()
-    async with played.relay() as relay:
-        with monkeypatch.context() as outage:
-            outage.setattr(ProjectionHistory, "birth", fail)
-            async with totals(relay) as projection:
-                assert not projection.available
-                if returns:
-                    outage.undo()
-                    await until(lambda: isinstance(projection._shards[KEY].error, ConfigurationError))
-                    assert not projection.position("A")
-                else:
-                    outage.setattr(shard, "_LOAD_TIMEOUT_SECONDS", 0.0)
-                    await until(lambda: projection.available)
-
-
-async def test_a_refusal_outlasts_a_later_outage_of_the_database(played, redis_client, monkeypatch):
+async def test_it_waits_for_the_database_however_long_that_takes(played, redis_client, monkeypatch):
+    monkeypatch.setattr(shard, "_LOAD_TIMEOUT_SECONDS", 0.0)
     redis_client.flushall()
     async with played.relay() as relay:
         monkeypatch.setattr(ProjectionHistory, "birth", fail)
         async with totals(relay) as projection:
-            refused = projection._shards[KEY]
-            monkeypatch.setattr(ProjectionHistory, "birth", BIRTH)
-            await until(lambda: isinstance(refused.error, ConfigurationError))
-            monkeypatch.setattr(shard, "_LOAD_TIMEOUT_SECONDS", 0.0)
-            monkeypatch.setattr(ProjectionHistory, "birth", fail)
-            await until(lambda: not isinstance(refused.error, ConfigurationError))
+            with pytest.raises(BrokerUnavailableError, match=r"not loaded.*Can't connect"):
+                await projection.load("A", timeout=0.3)
             assert not projection.available
+            monkeypatch.setattr(ProjectionHistory, "birth", BIRTH)
+            await until(lambda: isinstance(projection._shards[KEY].error, ConfigurationError))
+            assert not projection.position("A")
+
+
+async def test_it_needs_no_database_if_it_has_a_snapshot_or_accepts_the_loss(played, redis_client, monkeypatch):
+    monkeypatch.setattr(ProjectionHistory, "birth", fail)
+    assert await played.total() == 10
+    redis_client.flushall()
+    async with played.relay() as relay, totals(relay, incomplete_version=1) as projection:
+        assert projection.position("A")
+
+
+async def test_it_starts_if_the_database_user_may_not_read_the_tables(game, monkeypatch):
+    def deny(history, key):
+        raise OperationalError("", (), Exception(1142, "SELECT command denied"))
+
+    monkeypatch.setattr(ProjectionHistory, "birth", deny)
+    async with game.relay() as relay, totals(relay) as projection:
+        assert projection.position("A")

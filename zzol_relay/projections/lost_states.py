@@ -7,6 +7,8 @@ A shard without a snapshot is usually just new, so the refusal needs all of thes
 2. The outbox has events of the shard from before this Redis, and no repair will resend them.
 3. No running process saves its states while we wait.
 
+Only the database can tell a new shard from a lost one, so a shard without a snapshot isn't loaded during its outage.
+
 The states aren't rebuilt from the outbox: nothing proves that it is complete, and old timers would fire again.
 """
 
@@ -36,8 +38,6 @@ class LostStates:
     """The check for one projection. Methods take a shard key."""
 
     def __init__(self, name: str, version: int, store: ProjectionStore, history: ProjectionHistory) -> None:
-        self.found: set[str] = set()
-        """The shards whose states were found to be lost. Unlike others, they never start empty without an answer."""
         self._name = name
         self._version = version
         self._store = store
@@ -57,7 +57,7 @@ class LostStates:
                     await self._thread.run(self._history.record, key, birth)
                     self._recorded_epochs[key] = epoch
         except Exception as error:
-            # An application that publishes only direct events may have no database at all.
+            # An application that publishes only direct events may not have the relay's tables.
             self._record_at = time.monotonic() + _RECORD_RETRY_SECONDS
             _log.debug("could not record that a projection has run", extra={"key": key, "error": type(error).__name__})
 
@@ -70,7 +70,6 @@ class LostStates:
         if not await self._are_lost(key, began, now_ms):
             return False
         _log.warning("Redis has lost a projection's snapshot; waiting for a process that has it", extra={"key": key})
-        self.found.add(key)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_WAIT_SECONDS):
                 while not await self._store.has_snapshot(key):

@@ -156,7 +156,8 @@ class Projection(Mapping[str, S]):
     async def start(self) -> Self:
         """Load the states and keep them up to date.
 
-        If Redis is unavailable, this method still returns, and the states are loaded once Redis is back.
+        If Redis is unavailable, this method still returns, and the states are loaded once Redis is back. Without a
+        snapshot or ``incomplete_version``, the same goes for the database.
 
         Returns:
             This projection.

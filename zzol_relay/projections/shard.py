@@ -21,8 +21,8 @@ import msgspec
 
 from zzol_relay.base.background.loops import LoopHealth
 from zzol_relay.base.background.tasks import LoopLocal, wait_for_event
-from zzol_relay.base.database.connections.errors import is_outage
-from zzol_relay.base.errors import BrokerError, BrokerUnavailableError, ConfigurationError, SchemaError
+from zzol_relay.base.database.connections.errors import is_denied
+from zzol_relay.base.errors import BrokerUnavailableError, ConfigurationError, SchemaError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.entry import Entry
@@ -57,7 +57,7 @@ _GAP_WAIT_SECONDS = 2.5
 _MAX_BUFFERED_ENTRIES = 10_000
 """Buffer up to this many incoming entries during a load, because Redis may trim them before the load reaches them."""
 _LOAD_TIMEOUT_SECONDS = 30.0
-"""How long a load is retried while the database is unavailable or resharding is in progress."""
+"""How long a load is retried while trimmed events can't be read from the database, or resharding is in progress."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -406,25 +406,17 @@ class ProjectionShard(Generic[S]):
         return True
 
     async def _wait_for_lost_snapshot(self) -> bool:
-        """See ``LostStates.wait_for_snapshot``. Without an answer from the database, the shard may start empty."""
+        """See ``LostStates.wait_for_snapshot``. While the database can't answer, every load fails and is retried."""
         if self._context.may_lose_states:
             return False
         began = self._live.check.lost_to
         try:
             return await self._context.lost_states.wait_for_snapshot(self.key, began, self.timers.clock.now())
-        except SchemaError:
-            # An application that publishes only direct events may not have the relay's tables.
-            return False
-        except (ConfigurationError, BrokerError):
-            raise
         except Exception as error:
-            if self.key in self._context.lost_states.found or (is_outage(error) and self._may_retry_load()):
-                raise
-            _log.error(
-                "could not check whether Redis has lost the projection's states; starting from the stream's events",
-                extra={"key": self.key, "error": type(error).__name__},
-            )
-            return False
+            # An application that publishes only direct events may lack the relay's tables, or access to them.
+            if isinstance(error, SchemaError) or is_denied(error):
+                return False
+            raise
 
     async def _starting_states(self, epoch: str) -> tuple[States[S], Basis, Header | None]:
         """Return the states to resume from, their basis, and their snapshot header (None if they came from memory)."""
