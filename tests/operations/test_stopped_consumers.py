@@ -192,6 +192,21 @@ def test_a_stream_that_nobody_has_ever_read_is_a_finding_and_a_metric(
 
 
 @ON_ONE_DATABASE
+@pytest.mark.parametrize("streams", [[], [Stream("orders", shards=ORDERS.shards)]], ids=["removed", "without groups"])
+def test_a_stream_that_no_longer_has_groups_needs_no_consumer(streams, worker, engine, make_relay, redis_client):
+    add_old_entries(redis_client)
+    assert "unconsumed:orders" in names(worker)
+    worker.stop()
+    successor = make_relay(engine, streams)
+    successor.beat()
+    assert "unconsumed:orders" not in names(successor)
+
+    # A script or a stored procedure may still write to a stream that no running process declares.
+    add_entry(redis_client, "A", 1)
+    assert ("unconsumed:orders" in names(successor)) == (not streams)
+
+
+@ON_ONE_DATABASE
 def test_new_events_and_streams_without_groups_need_no_consumer(engine, make_relay, redis_client):
     relay = make_relay(engine, [ORDERS, Stream("live", retention=0)])
     add_old_entries(redis_client, "zzol:{live:0}")

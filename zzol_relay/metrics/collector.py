@@ -166,7 +166,9 @@ class Metrics:
 
 def _unconsumed(relay: Relay) -> dict[str, Unconsumed]:
     process = process_of(relay)
-    return read_unconsumed(process.redis, relay.settings.key_prefix, LayoutStore(process.database).all())
+    settings = relay.settings
+    running = [each.heartbeat for each in process.instances.all() if not each.is_silent(settings.heartbeat_interval)]
+    return read_unconsumed(process.redis, settings.key_prefix, LayoutStore(process.database).all(), running)
 
 
 def families_of(values: Values, histograms: _Histograms, metrics: Sequence[Metric] = METRICS) -> Iterator[Any]:
