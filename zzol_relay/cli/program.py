@@ -76,7 +76,7 @@ class _Program(TyperGroup):
                 formatter.write_dl(rows)
 
     def invoke(self, ctx: Any) -> Any:
-        """Run the command. If an option was removed, or belongs before the command name, say what to write."""
+        """Run the command. If an option belongs before the command name, say what to write."""
         try:
             return super().invoke(ctx)
         except Exception as error:

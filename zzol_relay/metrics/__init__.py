@@ -1,6 +1,6 @@
 """Prometheus metrics for a relay, as described in docs/reference/metrics.md. Requires the ``metrics`` extra.
 
-Start reading at ``families``, which defines the metrics. ``samples`` computes their values from telemetry events,
+Start reading at ``families``, which defines the metrics. ``samples`` computes their values from telemetry events.
 ``collector`` adds handler and callback timings, and exposes both to Prometheus.
 """
 

@@ -1,8 +1,7 @@
 """Encode and decode a projection's states as JSON, and check that each new state could be decoded again.
 
-Notice when a state, or one of its top-level fields, grows past a ``max_length``.
-
-Validation misses this in a large container, because it reads only the new items (see ``new_parts``).
+The ``max_length`` of a state and of its top-level fields is checked separately, because validation reads only the new
+items of a large container (see ``new_parts``).
 """
 
 from __future__ import annotations

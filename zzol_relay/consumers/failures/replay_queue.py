@@ -102,7 +102,7 @@ class ReplayQueue:
         return not must_wait
 
     def count_skipped(self) -> None:
-        """Count a row that a scan has read in vain. Many of those make scans less frequent."""
+        """Count a row that a scan has read but couldn't use. Many such rows make scans less frequent."""
         self._skipped_rows += 1
 
     def is_held_elsewhere(self, connection: Connection, pending: PendingReplay) -> bool:
