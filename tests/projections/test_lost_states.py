@@ -185,3 +185,9 @@ async def test_it_starts_if_the_database_user_may_not_read_the_tables(game, monk
     monkeypatch.setattr(ProjectionHistory, "birth", deny)
     async with game.relay() as relay, totals(relay) as projection:
         assert projection.position("A")
+
+
+async def test_it_starts_on_a_relay_whose_database_is_in_memory(make_relay):
+    relay = make_relay(create_engine("sqlite://"), [Stream("room")], start=False)
+    async with totals(relay) as projection:
+        assert projection.position("A")

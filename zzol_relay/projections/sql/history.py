@@ -37,6 +37,9 @@ class ProjectionHistory:
 
         A new version inherits the previous one's value, because it can't rebuild its states from lost events either.
         """
+        if self._db.is_in_memory:
+            # A relay that is never started may have such a database, but can't connect to it.
+            return ""
         return self._birth_of(key, self._version) or self._birth_of(key, self._version - 1)
 
     def record(self, key: str, birth: str) -> None:
