@@ -31,7 +31,6 @@ def test_every_form_of_a_moment_gives_a_unix_time():
     moment = datetime(2030, 1, 1, tzinfo=UTC)
     forms = [1893456000, moment, moment.astimezone(timezone(timedelta(hours=9)))]
     assert {to_timestamp("until", form) for form in forms} == {1893456000}
-    assert to_timestamp("until", math.inf, unlimited=True) == math.inf
 
 
 @pytest.mark.parametrize("value", [datetime(2030, 1, 1), timedelta(hours=2), "2h", True, math.nan, math.inf])

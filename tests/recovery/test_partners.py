@@ -16,7 +16,7 @@ from tests.support.losses import wait_until_seen
 from tests.support.outbox import KEY
 from tests.support.streams import statuses
 from tests.support.waiting import until, wait_until
-from zzol_relay import Event, Settings, Stream
+from zzol_relay import Event, Stream
 from zzol_relay.base.deployment.redis.deployments import Deployment, announce, read_deployments
 from zzol_relay.base.errors import ReshardError
 from zzol_relay.recovery.failover.redis.counters import OriginCounters
@@ -150,13 +150,13 @@ def test_a_partner_behind_the_same_address_is_no_former_primary(engine, database
     """Each reaches its own server at localhost, and the databases have the same name."""
     east = make_relay(engine, source="east", worker=False, start=False, poller_lease=60)
     servers = east._process.redis
-    ours = TimelineStore(database, Settings()).read().identity
+    ours = TimelineStore(database).read().identity
     theirs = msgspec.structs.replace(ours, deployment="77", server="west:3306")
     OriginCounters(servers, "zzol").write(OriginCounter(theirs, count=9, process="p", shards={"room": 1}))
     announce(servers, "zzol", Deployment("77", "game on west:3306", source, "p", frozenset({"room"})))
     send(east, engine, "A", 1)
     east.run_once()
-    assert (TimelineStore(database, Settings()).read().timeline.value is None) == waits
+    assert (TimelineStore(database).read().timeline.value is None) == waits
 
 
 @pytest.mark.extended

@@ -131,7 +131,7 @@ class Admission:
 
     def _decide(self) -> None:
         own_id, location = read_identity(self._database, create=True)
-        state = TimelineStore(self._database, self._settings).read(with_shards=False)
+        state = TimelineStore(self._database).read(with_shards=False)
         timeline = state.timeline.value
         is_original = timeline is not None and timeline.was_saved_in(state.identity)
         if own_id not in self._was_established:

@@ -28,7 +28,7 @@ def database_restored(context: typer.Context, by: Actor = None) -> None:
     options.start_logging("warning")
     database = Database(options.settings.database_url, options.settings)
     try:
-        streams = TimelineStore(database, options.settings).report_restore(by or process_user())
+        streams = TimelineStore(database).report_restore(by or process_user())
     finally:
         database.dispose()
     print("\n".join(f"the stream {name} has a new epoch" for name in streams) or "no stream is durable")

@@ -152,7 +152,6 @@ class Hub:
         renderer = Renderer(callbacks.render, observe, rules, context.other_private_keys)
         self._per_user_validator = renderer.per_user_validator
         self._calls = BackendCalls(backend, rules, limits, observe, self._per_user_validator)
-        self._authenticator = authenticator
         self._key_set = authenticator.key_set
         silent = {stream for stream, each in rules.by_stream.items() if each.joins == "off"}
         self._registry = HubRegistry(feeds[0].settings, announces=len(silent) < len(feeds), silent=silent)

@@ -92,9 +92,9 @@ def format_time(moment: datetime | float | None) -> str:
     return f"{found:%Y-%m-%d %H:%M:%S}Z"
 
 
-def format_relative(moment: datetime, now: datetime | None = None) -> str:
-    """Format a time as ``3 min ago``, ``now`` or ``in 12 s``. Both arguments are interpreted as UTC."""
-    ahead = round((moment.replace(tzinfo=UTC) - (now or datetime.now(UTC)).replace(tzinfo=UTC)).total_seconds())
+def format_relative(moment: datetime) -> str:
+    """Format a time as ``3 min ago``, ``now`` or ``in 12 s``. It is interpreted as UTC."""
+    ahead = round((moment.replace(tzinfo=UTC) - datetime.now(UTC)).total_seconds())
     if ahead > 0:
         return f"in {format_duration(ahead)}"
     if ahead < 0:

@@ -82,7 +82,7 @@ class Recovery(Part, Safeguards):
 
         # Detects events that Redis has lost and requeues them for the poller.
         repairs = RepairStore(database)
-        timeline = TimelineStore(database, settings)
+        timeline = TimelineStore(database)
         self.loss_check = LossCheck(
             store=VerificationStore(database),
             layouts=LayoutStore(database),

@@ -100,7 +100,7 @@ def test_only_the_binary_log_shows_a_former_primary(servers):
         engine = create_engine(servers.url_of(server))
         TABLES.metadata.create_all(engine, checkfirst=server is servers.replica)
         database = Database(engine, Settings())
-        store = TimelineStore(database, Settings())
+        store = TimelineStore(database)
         found = store.read().identity.server_id, store.replicated_servers()
         database.dispose()
         engine.dispose()

@@ -11,7 +11,7 @@ from tests.support.consumers import KEY, ORDERS
 from tests.support.outbox import execute, let_time_pass
 from tests.support.streams import statuses
 from tests.support.waiting import wait_until
-from zzol_relay import Event, Settings
+from zzol_relay import Event
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.recovery.failover.redis.shards import SetbackShards
 from zzol_relay.recovery.failover.sql.store import TimelineStore
@@ -29,7 +29,7 @@ class Deployment:
         self._database_server = database_server
         self._redis = redis
         self._make_relay = make_relay
-        self.store = TimelineStore(database, Settings())
+        self.store = TimelineStore(database)
         self.run_worker()
 
     def relay(self, **options):

@@ -224,7 +224,7 @@ def test_a_worker_that_has_not_read_its_standing_yet_judges_nothing_by_another_r
     wait_until(lambda: statuses(engine) == {"PUBLISHED": 2})
     wait_until_seen(engine, "orders")
     worker.stop()
-    store = TimelineStore(database, worker.settings)
+    store = TimelineStore(database)
     checked_to = store.read().timeline.value.checked_to
 
     stray = make_relay(engine, [ORDERS], redis_url=own_redis.url, start=False)

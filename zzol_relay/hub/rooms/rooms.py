@@ -15,7 +15,6 @@ from zzol_relay.base.batches import batched
 from zzol_relay.base.errors import BrokerError, InvalidEventError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.events.event import validate_channel
-from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.keys import key_among
 from zzol_relay.base.telemetry import HubDelivered, Observer
@@ -34,8 +33,6 @@ from zzol_relay.hub.scheduler import HubScheduler
 from zzol_relay.hub.sql.channel_log import ChannelLog
 from zzol_relay.hub.wire.codes import ErrorCode, RefusedError, try_again, unknown_channel
 from zzol_relay.subscriptions.subscription import Feed, Loss, Subscription, is_behind
-
-_log = get_logger("zzol_relay.hub")
 
 _SHARD_OPEN_TIMEOUT_SECONDS = 1.0
 """How long a client of a durable stream waits for Redis before joining without it."""

@@ -133,7 +133,7 @@ class ForeignShards:
     """
 
     def __init__(self, database: Database, redis: Servers, settings: Settings) -> None:
-        identity = TimelineStore(database, settings).read(with_shards=False).identity
+        identity = TimelineStore(database).read(with_shards=False).identity
         self._prefixes = OtherPrefixes(redis, settings.key_prefix, lambda: [identity])
 
     def __contains__(self, stream_key: str) -> bool:

@@ -156,7 +156,7 @@ class SetbackDetector:
         self._is_current = is_current
         self._bookmarks = bookmarks
         self._on_setback = on_setback
-        self._store = TimelineStore(database, settings)
+        self._store = TimelineStore(database)
         self._counters = OriginCounters(redis, settings.key_prefix)
         self._shards = SetbackShards(redis, settings.sequence_ttl)
         self._lock = threading.Lock()

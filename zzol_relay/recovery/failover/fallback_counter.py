@@ -30,7 +30,7 @@ class FallbackCounter:
         process: str,
         used: Callable[[], Sequence[Identity]],
     ) -> None:
-        self._store = TimelineStore(database, settings)
+        self._store = TimelineStore(database)
         self._counters = OriginCounters(redis, settings.key_prefix)
         self._process = process
         self._used = used

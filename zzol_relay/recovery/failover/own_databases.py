@@ -26,7 +26,7 @@ class OwnDatabases:
     ) -> None:
         self._process = process
         self._database = database
-        self._store = TimelineStore(database, settings)
+        self._store = TimelineStore(database)
         self._counters = OriginCounters(redis, settings.key_prefix)
         self._on_new = on_new
         self._earlier: list[Identity] = []

@@ -17,7 +17,7 @@ this Redis received them.
 
 Two rules keep the deployment from flapping: a process writes its heartbeat before it takes over, and database outages
 don't count toward heartbeat timeouts. The database also lists former Redis servers as ``retired``. That list doesn't
-affect takeovers in this release, but release 1.0.0 reads it.
+affect takeovers. It tells a process that was left behind from one that waits for a move.
 
 **Files**
 

@@ -58,7 +58,7 @@ class CurrentRedis:
         self._is_worker = is_worker
         self._beat = beat
         self._on_change = on_change
-        self._store = TimelineStore(database, settings)
+        self._store = TimelineStore(database)
         self._address = _address_of(settings)
         self._heartbeat_timeout = heartbeat_timeout(settings.heartbeat_interval)
         self._outages = Outages(self._heartbeat_timeout / 3, is_regular=False)
@@ -231,7 +231,7 @@ def why_not_current(database: Database, redis: Servers, settings: Settings) -> s
 
     This check is read-only. Database and Redis errors propagate.
     """
-    state = TimelineStore(database, settings).read()
+    state = TimelineStore(database).read()
     named = state.redis.value
     if named is None or named.address == _address_of(settings):
         return ""
@@ -248,7 +248,7 @@ def is_another_redis(database: Database, redis: Servers, settings: Settings, pro
 
     This check is read-only. Database and Redis errors propagate.
     """
-    state = TimelineStore(database, settings).read()
+    state = TimelineStore(database).read()
     named = state.redis.value
     if named is None:
         return False

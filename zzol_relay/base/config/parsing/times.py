@@ -56,11 +56,8 @@ def to_timeout(name: str, value: Duration) -> float:
     return max(0.0, to_seconds(name, value, unlimited=True, negative=True))
 
 
-def to_timestamp(name: str, value: Moment, *, unlimited: bool = False) -> float:
-    """Convert the argument ``name`` to a Unix time, or raise ``ConfigurationError``.
-
-    With ``unlimited``, the value may be ``math.inf``.
-    """
+def to_timestamp(name: str, value: Moment) -> float:
+    """Convert the argument ``name`` to a Unix time, or raise ``ConfigurationError``."""
     if isinstance(value, datetime):
         if value.utcoffset() is None:
             raise ConfigurationError(f"{name}: the datetime has no time zone; use one, as in datetime.now(UTC)")
@@ -70,7 +67,7 @@ def to_timestamp(name: str, value: Moment, *, unlimited: bool = False) -> float:
             f"{name}: must be a Unix time or a datetime with a time zone, not {type(value).__name__}; write, for"
             " example, datetime.now(UTC) + timedelta(hours=2)"
         )
-    return _checked(name, value, unlimited)
+    return _checked(name, value, unlimited=False)
 
 
 def _checked(name: str, seconds: float, unlimited: bool) -> float:

@@ -17,7 +17,6 @@ import msgspec
 from sqlalchemy import Connection, and_, bindparam, literal, literal_column, select, text, true, update
 from sqlalchemy.exc import IntegrityError
 
-from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.audit import write_audit
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, seconds_since, utc_now
@@ -92,9 +91,8 @@ class Activity(NamedTuple):
 class TimelineStore:
     """Reads and writes the timeline and the current Redis. Each method is one short transaction."""
 
-    def __init__(self, database: Database, settings: Settings) -> None:
+    def __init__(self, database: Database) -> None:
         self._db = database
-        self._settings = settings
         t = self._t = database.tables.lease
         url = database.url
         self._address = short_hash(url.host or "", str(url.port or 3306), str(url.query.get("unix_socket", "")))
