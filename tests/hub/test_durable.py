@@ -324,6 +324,7 @@ async def test_clients_join_and_get_recorded_events_while_redis_is_down(backend,
 
 
 @pytest.mark.extended
+@pytest.mark.regular
 async def test_direct_events_are_live_only_and_do_not_move_the_position(backend, no_checks):
     server = await backend.serve()
     ann = await server.peer("A")

@@ -51,6 +51,7 @@ def all_published(engine: Engine, count: int) -> Callable[[], bool]:
 
 
 @pytest.mark.extended
+@pytest.mark.regular
 @ON_ONE_DATABASE
 def test_killed_before_the_commit_nothing_is_left(reach, engine, survivor, redis_client, facts):
     reach("produce", "before_commit").kill()

@@ -102,6 +102,7 @@ GUARANTEES = {
     ],
     "Atomicity": [
         *PROMISES["Atomicity"],
+        "outbox/test_crashes::killed_before_the_commit_nothing_is_left",
         "outbox/test_recording::core_publishes_nothing_when_its_block_raises_or_rolls_back",
         "outbox/test_recording::events_of_a_savepoint_on_the_connection_are_rolled_back_with_it",
         "outbox/test_record_at_commit::a_caught_deadlock_drops_the_events_before_it",
@@ -111,6 +112,7 @@ GUARANTEES = {
     "Deduplication": [
         "outbox/test_any_scheduler::two_pollers_send_each_event_once_and_in_order_through_faults",
         "outbox/test_after_commit::a_lost_reply_leaves_one_entry",
+        "outbox/test_publish_script::all_keys_expire_except_stream_and_epoch",
         "outbox/test_crashes::the_claims_of_a_killed_poller_are_recovered",
     ],
     "FIFO ordering": [
@@ -137,6 +139,7 @@ GUARANTEES = {
     ],
     "Exactly-once effect": [
         *PROMISES["Exactly-once effect"],
+        "consumers/test_cleanup::the_inbox_remembers_what_can_still_be_republished",
         "consumers/test_transactions::a_caught_deadlock_loses_no_event",
         "consumers/test_transactions::an_async_handler_that_fails_leaves_no_row_and_no_event",
         "consumers/test_crashes::no_event_is_handled_twice_after_redis_was_restored_from_a_dump",
@@ -144,10 +147,13 @@ GUARANTEES = {
     "At-least-once calls": [
         "consumers/test_tasks::each_event_is_called_once_and_in_order",
         "consumers/test_tasks::only_giving_up_compensates",
+        "consumers/test_tasks::crashes_do_not_compensate",
+        "consumers/test_task_interruptions::a_call_that_outlasts_the_stop_is_repeated",
     ],
     "Message recovery": [
         *PROMISES["Message recovery"],
         "hub/test_durable::a_database_that_has_lost_commits_ends_the_subscriptions",
+        "hub/test_durable::direct_events_are_live_only_and_do_not_move_the_position",
         "hub/test_resharding::no_client_recovers_across_a_change_of_shards",
     ],
 }
