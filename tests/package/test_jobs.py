@@ -27,6 +27,9 @@ def test_heavy(): ...
 def test_varied(_database_kind, redis_kind): ...
 @pytest.mark.parametrize(("_database_kind", "redis_kind"), [("mysql", "valkey")])
 def test_only_together(_database_kind, redis_kind): ...
+@pytest.mark.parametrize("_database_kind", ["mariadb", "mysql"])
+@pytest.mark.parametrize("driver", ["aiosqlite"])
+def test_on_sqlite(_database_kind, driver): ...
 """,
     "test_manual.py": """
 import pytest
@@ -71,7 +74,7 @@ def test_markers_and_parameters_choose_the_jobs(tmp_path):
     env = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     output = subprocess.check_output([sys.executable, "-c", COLLECT], cwd=tmp_path, env=env, text=True, timeout=100)
     assert {job: tests.split() for job, tests in re.findall(r"(?m)^job (\w+)(.*)", output) if tests} == {
-        "core": ["test_core", "test_varied[redis-mariadb]"],
+        "core": ["test_core", "test_on_sqlite[aiosqlite-mariadb]", "test_varied[redis-mariadb]"],
         "regular": ["test_readme", "test_regular"],
         "heavy": ["test_heavy"],
         "mysql9": ["test_only_together[mysql-valkey]", "test_varied[redis-mysql]"],
@@ -108,6 +111,16 @@ def test_a_file_marker_on_a_single_test_is_refused(tmp_path):
     done = collect(tmp_path, {"test_one.py": "import pytest\n@pytest.mark.quick\ndef test_a(): ..."})
     assert done.returncode == pytest.ExitCode.USAGE_ERROR
     assert "put the marker quick in the file's pytestmark" in done.stderr
+
+
+def test_a_regular_marker_from_another_file_is_refused(tmp_path):
+    files = {
+        "markers.py": "import pytest\nALWAYS = pytest.mark.regular",
+        "test_one.py": "from markers import ALWAYS\n@ALWAYS\ndef test_a(): ...",
+    }
+    done = collect(tmp_path, files)
+    assert done.returncode == pytest.ExitCode.USAGE_ERROR
+    assert "write pytest.mark.regular in the test's own file" in done.stderr
 
 
 def test_each_file_marker_has_files_a_make_target_and_a_row_in_the_readme():

@@ -48,6 +48,8 @@ HEAVY = (
 """Folders whose ``extended`` tests run in the job ``heavy``, to keep ``.ci/run`` under 20 minutes."""
 USUAL = {"_database_kind": "mariadb", "engine_driver": "pymysql", "redis_kind": "redis"}
 """A test with another value for one of these fixtures is a variant."""
+ON_SQLITE = ("sqlite", "pysqlite", "aiosqlite")
+"""A test with one of these parameters uses SQLite instead of its server, so it isn't repeated on the other servers."""
 
 _MARKERS = (
     "slow: takes seconds, or starts programs or a browser",
@@ -87,6 +89,11 @@ def file_markers(path: Path) -> frozenset[str]:
     """The ``FILE_MARKERS`` in the file's ``pytestmark``. It does not import the file."""
     found = _PYTESTMARK.search(path.read_text(encoding="utf-8"))
     return frozenset(re.findall(r"pytest\.mark\.(\w+)", found[0] if found else "")).intersection(FILE_MARKERS)
+
+
+@functools.cache
+def _mentions_regular(path: Path) -> bool:
+    return "mark.regular" in path.read_text(encoding="utf-8")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -130,7 +137,9 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     wanted = {tier if tier in FILE_TIERS else None for tier in _tiers(config)}
     files = collection_path.rglob("*.py") if collection_path.is_dir() else [collection_path]
     is_wanted = any(
-        _has_wanted_marker(file, config) and file_tier(file) in wanted for file in files if file.match("test_*.py")
+        _has_wanted_marker(file, config) and file_tier(file) in wanted and _may_have_tests_of_job(file, config)
+        for file in files
+        if file.match("test_*.py")
     )
     # None leaves the decision to pytest.
     return None if is_wanted else True
@@ -139,6 +148,12 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def _has_wanted_marker(path: Path, config: pytest.Config) -> bool:
     wanted = config.getoption("files_marked")
     return not wanted or not file_markers(path).isdisjoint(wanted)
+
+
+def _may_have_tests_of_job(path: Path, config: pytest.Config) -> bool:
+    """Importing and parametrizing a file takes time in every process, and ``regular`` needs few of those in HEAVY."""
+    is_heavy = file_tier(path) is None and _name(path).startswith(HEAVY)
+    return config.getoption("job") != "regular" or not is_heavy or _mentions_regular(path)
 
 
 # A wrapper, so that the markers are there before ``-m`` selects, and the order is set after pytest has set its own.
@@ -164,7 +179,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _check_file_markers(item: pytest.Item) -> None:
-    """Reject a marker that ``--files-marked`` would overlook, such as one on a single test."""
+    """Reject a marker that ``--files-marked`` or ``--job`` would overlook, because they don't import every file."""
+    if item.get_closest_marker("regular") and not _mentions_regular(item.path):
+        raise pytest.UsageError(f"{item.nodeid}: write pytest.mark.regular in the test's own file")
     markers = {marker.name for marker in item.iter_markers()}.intersection(FILE_MARKERS)
     if markers and (misplaced := markers - file_markers(item.path)):
         raise pytest.UsageError(f"{item.nodeid}: put the marker {misplaced.pop()} in the file's pytestmark")
@@ -205,8 +222,12 @@ def _name(path: Path) -> str:
 
 
 def _is_wanted(item: pytest.Item) -> bool:
+    given = _parameters(item)
+    kind = given.get("_database_kind", "mariadb")
+    if kind != "mariadb" and any(isinstance(value, str) and value in ON_SQLITE for value in given.values()):
+        return False
     return (
-        _parameters(item).get("_database_kind") != "maria11"
+        kind != "maria11"
         or _name(item.path).removesuffix(".py") in FILES_ON_MARIADB_11
         or item.get_closest_marker("third_server") is not None
     )
