@@ -139,6 +139,10 @@ test-tier: $(DEV_READY) ## More tests: Run one tier of make test-rest: TIER=exte
 basic-servers:
 	@loadtest/harness/prepare.sh $@
 
+.PHONY: regular-programs
+regular-programs:
+	@loadtest/harness/prepare.sh regular
+
 .PHONY: coverage
 coverage: $(DEV_READY) ## More tests: Run all tests and report line coverage, which takes 50% longer
 	@loadtest/harness/prepare.sh
@@ -269,7 +273,7 @@ $(TEST_READY): $(PY) $(INSTALLED_FROM) $(CONSTRAINTS)
 
 # Compile the tests once, instead of in every pytest worker. The test run that follows reports any errors.
 $(TESTS_COMPILED): $(TEST_READY)
-	@$(PY) -m pytest --collect-only --quiet --tier=core >/dev/null 2>&1 || true
+	@$(PY) -m pytest --collect-only --quiet --tier=core -o python_functions=none >/dev/null 2>&1 || true
 	@touch $@
 
 # Reinstall when version.py changes, because the wheel tests compare it with the installed version.
