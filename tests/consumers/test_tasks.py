@@ -228,6 +228,23 @@ def test_async_calls_are_isolated_and_have_a_timeout(start_task, engine, redis_c
 
 
 @ON_ONE_DATABASE
+def test_a_call_that_cancels_itself_ends_with_its_own_outcome(start_task, engine, redis_client):
+    calls = []
+
+    async def call(event):
+        calls.append(event.key)
+        asyncio.current_task().cancel()
+        if event.key == "A":
+            raise ValueError("no")
+
+    add_numbers(redis_client, "A", [1])
+    add_replays(engine, [("B", 1)])
+    start_task(call, max_attempts=2)
+    wait_until(lambda: inbox(engine) == {"dead": 1, "applied": 1} or len(calls) > 3)
+    assert sorted(calls) == ["A", "A", "B"]
+
+
+@ON_ONE_DATABASE
 async def test_a_plain_function_with_async_callbacks(engine, effects, service, make_shop, redis_client):
     async def on_success(session, event, result):
         await session.run_sync(book, event, result)

@@ -106,6 +106,18 @@ def raise_if_cancelled() -> None:
         raise asyncio.CancelledError
 
 
+async def absorb_stray_cancellations() -> None:
+    """Like ``clear_stray_cancellations``, and keep the next ``await`` from raising one that is still to be delivered.
+
+    Before Python 3.13, withdrawing the request of a task that has canceled itself doesn't prevent its delivery.
+    """
+    if not clear_stray_cancellations() and was_uncancelled():
+        try:
+            await asyncio.sleep(0)
+        except asyncio.CancelledError:
+            raise_if_cancelled()
+
+
 def raise_if_stray(error: asyncio.CancelledError, timeout: asyncio.Timeout | None = None) -> None:
     """Replace a stray cancellation with ``RuntimeError``, or with ``TimeoutError`` if ``timeout`` has expired."""
     is_real = clear_stray_cancellations()

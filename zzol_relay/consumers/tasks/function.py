@@ -11,7 +11,7 @@ from typing import Any
 from zzol_relay.base.background.callables import is_async_callable
 from zzol_relay.base.background.event_loop import call_isolated
 from zzol_relay.base.background.executors import ResilientExecutor
-from zzol_relay.base.background.user_code import clear_stray_cancellations
+from zzol_relay.base.background.user_code import absorb_stray_cancellations
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.handler_calls import converting_exit_exceptions, raise_unwrapped
@@ -62,7 +62,7 @@ class TaskFunction:
                     return _finished(await await_result(await self._task.function(event)))
                 return _finished(await self._call_within(seconds, event))
         finally:
-            clear_stray_cancellations()
+            await absorb_stray_cancellations()
 
     async def _call_within(self, seconds: float, event: InboundEvent) -> Any:
         """Cancel the call after ``seconds``. If it ignores that, it keeps its lane, and succeeds if it returns."""
