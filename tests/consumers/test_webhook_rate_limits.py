@@ -120,8 +120,9 @@ def test_a_probe_lengthens_the_pause_of_a_backend_that_limits_everyone(backend, 
 async def test_a_quota_that_ignores_probes_is_recognized_as_a_limit_for_everyone():
     client = mock.Mock(post=mock.AsyncMock(return_value=None))
     limits = RateLimits(client)
+    may_probe = mock.AsyncMock(return_value=True)
     error = mock.Mock(retry_after=0)
     rooms = set("ABCDEFGH")
-    assert [await limits.after_refusal(rooms, error) for _ in range(3)][-1] is Limited.SEVERAL_CHANNELS
-    assert [await limits.after_refusal({room}, error) for room in "ABCDE"][-1] is Limited.EVERYONE
-    assert {await limits.after_refusal(rooms, error) for _ in range(10)} == {Limited.EVERYONE}
+    assert [await limits.after_refusal(rooms, error, may_probe) for _ in range(3)][-1] is Limited.SEVERAL_CHANNELS
+    assert [await limits.after_refusal({room}, error, may_probe) for room in "ABCDE"][-1] is Limited.EVERYONE
+    assert {await limits.after_refusal(rooms, error, may_probe) for _ in range(10)} == {Limited.EVERYONE}

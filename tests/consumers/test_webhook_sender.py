@@ -34,7 +34,7 @@ async def outcome(sender, number, data, *, is_input):
     event = decode_event("orders", "1-0", fields | {"data": data}, 1)
     stakes = [Penalty.INPUT if is_input else Penalty.ATTEMPT] * 9 + [Penalty.LAST_ATTEMPT]
     for _ in range(1000):
-        failure = await sender.send([event], stakes[0], RateLimit().take)
+        failure = await sender.send([event], stakes[0], may_resend=RateLimit().take, may_probe=RateLimit().take)
         if failure is None:
             return "accepted"
         if failure.cause is Cause.EVENTS and stakes.pop(0).is_dead_letter(failure.error):

@@ -160,14 +160,16 @@ class CallExecution(abc.ABC, Generic[F]):
 
     async def _replay_in_turn(self, dead: Replay, own: OwnChannels) -> F | Exception | None:
         lane = lane_of(self._consumer.stream.name, entry_from_dead_letter(dead))
-        has_token = await self._rate.take(lambda: own.is_active() and own.has(dead.channel))
-        if not (has_token and await self.busy_lanes.wait_for_turn(lane)):
+        if not (await self._take_replay_token(dead, own) and await self.busy_lanes.wait_for_turn(lane)):
             self.replays.skip(dead)
             return None
         connection = self._free_connections.pop()
         try:
             async with self.busy_lanes.reserve(lane):
-                failure = await self._lock_and_call(dead, own, connection)
+                event = await self._lock_replay(dead, own, connection)
+                failure: F | Exception | None = (
+                    await self._call_replay(dead, event, connection, own) if isinstance(event, InboundEvent) else event
+                )
                 await connection.rollback()
         except BaseException:
             connection.close()
@@ -176,17 +178,18 @@ class CallExecution(abc.ABC, Generic[F]):
             self._free_connections.append(connection)
         return failure
 
-    async def _lock_and_call(
+    async def _take_replay_token(self, dead: Replay, own: OwnChannels) -> bool:
+        return await self._rate.take(lambda: own.is_active() and own.has(dead.channel))
+
+    async def _lock_replay(
         self, dead: Replay, own: OwnChannels, connection: ReplayConnection
-    ) -> F | Exception | None:
+    ) -> InboundEvent | Exception | None:
         event = await connection.run(functools.partial(self._begin_replay, dead, own.shard_count))
-        if not isinstance(event, InboundEvent):
-            return event
         # Confirm the lease after locking the lane, so that any process that takes over later finds the lane locked.
-        if not await own.confirm(dead.channel):
+        if isinstance(event, InboundEvent) and not await own.confirm(dead.channel):
             self.replays.skip(dead)
             return None
-        return await self._call_replay(dead, event, connection, own)
+        return event
 
     def _begin_replay(self, dead: Replay, shards: int, connection: Connection) -> InboundEvent | Exception | None:
         """Lock the dead letter and its lane, and return its event, or the error that keeps it from being delivered.

@@ -38,17 +38,14 @@ class ReplayConnection:
         return await asyncio.wrap_future(self._thread.submit(self._run, work))
 
     async def rollback(self) -> None:
-        if self._connection is not None and self._connection.in_transaction():
+        if self._in_transaction():
             await self.run(Connection.rollback)
 
     async def hold_during(self, request: Callable[[], Awaitable[T]]) -> T:
-        """Await ``request`` while keeping the transaction alive.
+        """Await ``request`` while keeping the transaction alive, if one is open.
 
         If the connection fails, the transaction is rolled back but the request continues.
         """
-        if self._database.is_sqlite:
-            # On SQLite, no transaction is open at this point, and a ping would start one.
-            return await request()
         pings = start_task(self._keep_alive(), name="zzol-relay-webhook-replay")
         try:
             return await request()
@@ -70,7 +67,15 @@ class ReplayConnection:
         with suppress(SQLAlchemyError):
             while True:
                 await asyncio.sleep(_PING_SECONDS)
-                await self.run(lambda connection: connection.scalar(select(1)))
+                await asyncio.wrap_future(self._thread.submit(self._ping))
+
+    def _ping(self) -> None:
+        if self._in_transaction():
+            self._run(lambda connection: connection.scalar(select(1)))
+
+    def _in_transaction(self) -> bool:
+        connection = self._connection
+        return connection is not None and connection.in_transaction()
 
     def _run(self, work: Callable[[Connection], T]) -> T:
         if time.monotonic() - self._used_at > _MAX_IDLE_SECONDS:

@@ -19,7 +19,7 @@ import time
 from collections import Counter
 from enum import Enum, auto
 
-from zzol_relay.consumers.webhooks.requests import Request, WebhookClient, WebhookError
+from zzol_relay.consumers.webhooks.requests import MaySend, Request, WebhookClient, WebhookError
 
 _REFUSALS_BEFORE_PROBES = 3
 _PROBES = 2
@@ -63,7 +63,7 @@ class RateLimits:
         for channel in channels:
             self._refusals.pop(channel, None)
 
-    async def after_refusal(self, channels: set[str], error: WebhookError) -> Limited:
+    async def after_refusal(self, channels: set[str], error: WebhookError, may_probe: MaySend) -> Limited:
         """Classify a 429 response, and apply its ``Retry-After`` to all requests unless only one channel is limited."""
         involved = channels | self._last_refused
         self._last_refused = channels
@@ -80,7 +80,7 @@ class RateLimits:
             self._no_isolation_until = time.monotonic() + _NO_ISOLATION_SECONDS
         if time.monotonic() < self._no_isolation_until:
             return Limited.EVERYONE
-        if self._count_refusal(channels) and await self._accepts_probes(error):
+        if self._count_refusal(channels) and await self._accepts_probes(error, may_probe):
             self._isolated |= channels
             return Limited.SEVERAL_CHANNELS
         return Limited.EVERYONE
@@ -98,9 +98,11 @@ class RateLimits:
             del self._refusals[channel]
         return True
 
-    async def _accepts_probes(self, refusal: WebhookError) -> bool:
+    async def _accepts_probes(self, refusal: WebhookError, may_probe: MaySend) -> bool:
         self._skipped_errors += [refusal] * _PROBES
         for sent in range(1, _PROBES + 1):
+            if not await may_probe():
+                return False
             error = await self._client.post(Request.of([]), ignores_pause=True)
             if error is not None:
                 # Skipping requests saves nothing during a pause, so add another pause for each probe.

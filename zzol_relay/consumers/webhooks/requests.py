@@ -21,7 +21,7 @@ import hmac
 import re
 import secrets
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import UTC
 from typing import Annotated, Any
 
@@ -34,10 +34,11 @@ from zzol_relay.base.config.parsing.values import read
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.http_client import Endpoint, NoAnswerError, checked_url
-from zzol_relay.consumers.calls.rate import RateLimit
 from zzol_relay.consumers.datetimes import encode_datetime
 
 Timeout = Annotated[float, Meta(gt=0, le=600, extra={"unit": "s"})]
+MaySend = Callable[[], Awaitable[bool]]
+"""Waits for a token of the webhook's ``rate`` and spends it. Returns False if no further request may start."""
 _MIN_KEY_BYTES = 24
 _MAX_RETRY_AFTER_SECONDS = 60.0
 _TRANSIENT_STATUSES = (408, 425, 429)
@@ -70,7 +71,6 @@ class Webhook:
 class Request:
     id: str
     body: bytes
-    is_probe: bool = False
 
     @classmethod
     def of(cls, events: Sequence[InboundEvent]) -> Request:
@@ -78,7 +78,7 @@ class Request:
         ids = " ".join(str(event.event_id) for event in events) or secrets.token_hex(16)
         digest = hashlib.sha256(ids.encode()).hexdigest()
         body = msgspec.json.encode({"events": [_as_json(event) for event in events]}, enc_hook=encode_datetime)
-        return cls(f"msg_{digest[:32]}", body, is_probe=not events)
+        return cls(f"msg_{digest[:32]}", body)
 
 
 class WebhookError(Exception):
@@ -114,10 +114,9 @@ class WebhookError(Exception):
 
 
 class WebhookClient:
-    """Sends individual signed requests. A probe first waits for a token of the ``rate``."""
+    """Sends individual signed requests."""
 
-    def __init__(self, name: str, webhook: Webhook, connections: int, rate: RateLimit | None = None) -> None:
-        self._rate = rate or RateLimit()
+    def __init__(self, name: str, webhook: Webhook, connections: int) -> None:
         self._keys = webhook.keys
         self._endpoint = Endpoint(
             f"webhook {name!r}", webhook.url, timeout=webhook.timeout, connections=connections, max_body_bytes=64 * 1024
@@ -126,8 +125,6 @@ class WebhookClient:
 
     async def post(self, request: Request, *, ignores_pause: bool = False) -> WebhookError | None:
         """Send a request. Return None if the backend accepted it, or otherwise the error."""
-        if request.is_probe:
-            await self._rate.take()
         host = self._endpoint.host
         if time.monotonic() < self._backoff_until and not ignores_pause:
             return WebhookError(f"{host} has asked for a pause with Retry-After", reached=False)

@@ -23,12 +23,12 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from enum import Enum, auto
 
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.webhooks.rate_limits import Limited, RateLimits
-from zzol_relay.consumers.webhooks.requests import Request, WebhookClient, WebhookError
+from zzol_relay.consumers.webhooks.requests import MaySend, Request, WebhookClient, WebhookError
 
 _FLAKY_SECONDS = 30.0
 """How long a backend is considered flaky after it fails one valid request and accepts another."""
@@ -41,8 +41,6 @@ _PROBES_BEFORE_DEAD_LETTER = 8
 _HEALTHY_TTL_SECONDS = 10.0
 """After a long series of probes succeeds, a short series is sufficient for this many seconds."""
 _REMEMBERED_REQUESTS = 1000
-
-_MayResend = Callable[[], Awaitable[bool]]
 
 
 class Penalty(Enum):
@@ -65,7 +63,7 @@ class Cause(Enum):
     """Why a request has failed."""
 
     UNREACHED = auto()
-    """The backend has not looked at the events."""
+    """The backend has not looked at the events, or the search for the cause had to stop."""
     DOWN = auto()
     """The backend isn't accepting any requests. One of the events may have brought it down."""
     LIMITED = auto()
@@ -103,10 +101,12 @@ class WebhookSender:
         # The IDs of failed requests, oldest first.
         self._failed: dict[str, None] = {}
 
-    async def send(self, events: Sequence[InboundEvent], penalty: Penalty, may_resend: _MayResend) -> Failure | None:
+    async def send(
+        self, events: Sequence[InboundEvent], penalty: Penalty, *, may_resend: MaySend, may_probe: MaySend
+    ) -> Failure | None:
         """Send the events in one request. Return None if the backend accepted them, or otherwise the failure.
 
-        The caller must have spent a token of the webhook's rate, and ``may_resend`` must spend one for each resend.
+        The caller must have spent a token of the webhook's rate for the first send.
         """
         if refusal := self._rate_limits.skip_request():
             return Failure(refusal, Cause.UNREACHED)
@@ -118,7 +118,7 @@ class WebhookSender:
             return None
         error = errors[-1]
         if error.status == 429:
-            limited = await self._rate_limits.after_refusal(channels, error)
+            limited = await self._rate_limits.after_refusal(channels, error, may_probe)
             return Failure(error, _CAUSES_OF_429[limited])
         if not error.reached:
             return Failure(error, Cause.UNREACHED)
@@ -127,7 +127,9 @@ class WebhookSender:
             # Some responses may have come from an unhealthy server, so pick the one that says most about the events.
             error = max(errors, key=lambda each: (each.refuses_content, not each.is_overload))
         probes = self._probe_count(error, penalty)
-        accepted = await self._send_probes(probes)
+        accepted = await self._send_probes(probes, may_probe)
+        if accepted is None:
+            return Failure(error, Cause.UNREACHED)
         if not accepted:
             return Failure(error, Cause.DOWN)
         # After an outage, the backend may have come back between the events and the probes.
@@ -136,9 +138,7 @@ class WebhookSender:
         is_proven = accepted == probes or (fails_always and 2 * accepted >= probes)
         return Failure(error, Cause.EVENTS if is_proven else Cause.TRANSIENT)
 
-    async def _send_with_resends(
-        self, request: Request, penalty: Penalty, may_resend: _MayResend
-    ) -> list[WebhookError]:
+    async def _send_with_resends(self, request: Request, penalty: Penalty, may_resend: MaySend) -> list[WebhookError]:
         """Send the request, resending it while another server might accept it. Return the errors, or [] on success."""
         errors: list[WebhookError] = []
         deadline = time.monotonic() + self._timeout
@@ -181,8 +181,8 @@ class WebhookSender:
             return _PROBES_BEFORE_DEAD_LETTER
         return next(self._probe_counts)
 
-    async def _send_probes(self, count: int) -> int:
-        """Send ``count`` probes, and return how many succeeded.
+    async def _send_probes(self, count: int, may_probe: MaySend) -> int | None:
+        """Send ``count`` probes, and return how many succeeded, or None if they had to stop.
 
         If none has succeeded by then, keep probing until one does or the backend is considered down.
         """
@@ -191,6 +191,8 @@ class WebhookSender:
         accepted = 0
         errors: list[WebhookError] = []
         while accepted + len(errors) < count or not accepted:
+            if not await may_probe():
+                return None
             error = await self._client.post(Request.of([]))
             if error is None:
                 accepted += 1
