@@ -79,12 +79,17 @@ class TaskExecution(CallExecution[Exception]):
         if self._callbacks is not None:
             await self._callbacks.stop()
 
+    def needs_token(self, batch: LaneBatch) -> bool:
+        """Return whether the runner must spend a token before ``run``, which gives it back if no call is due."""
+        return not self._consumer.ignores(self._split(batch)[0].entries[0].entry)
+
     async def run(self, taken: TakenBatch) -> list[LaneResult]:
         """Handle the first event of a lane. Several lanes come together only if the task ignores all their events."""
         while taken.unstarted:
             taken.begin_next()
         batches = [self._split(batch)[0] for batch in taken.begun]
         if len(batches) == 1 and batches[0].lane in self.busy_lanes.reserved:
+            self._give_token_back(batches[0])
             return [self.busy_lanes.hold(batches[0])]
         try:
             with self.busy_lanes.live([batch.lane for batch in batches]):
@@ -154,9 +159,8 @@ class TaskExecution(CallExecution[Exception]):
 
     async def _deliver(self, part: Part) -> LaneResult:
         batch = part.batch
-        if not part.events and not self._consumer.ignores(batch.entries[0].entry):
-            # The runner spent a token before this check. Blocked channels would otherwise use up the rate.
-            self._rate.give_back()
+        if not part.events:
+            self._give_token_back(batch)
         if part.invalid is not None:
             return await self._after_invalid(batch, part.invalid)
         if part.events:
@@ -170,6 +174,11 @@ class TaskExecution(CallExecution[Exception]):
                 return await self.run_on_success(part)
         (result,) = await self.record([part])
         return result
+
+    def _give_token_back(self, batch: LaneBatch) -> None:
+        """Keep channels that are blocked, or that wait for a replay, from using up the rate."""
+        if self.needs_token(batch):
+            self._rate.give_back()
 
     async def _result_for(self, event: InboundEvent) -> Any:
         if self._unrecorded and id_of(event) in self._unrecorded:

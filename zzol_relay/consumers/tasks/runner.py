@@ -78,7 +78,6 @@ class TaskRunner(ConsumerRunner):
         self, context: ConsumerContext, shards: Sequence[ConsumerShard], execution: BatchExecutor, **others: Any
     ) -> None:
         super().__init__(context, shards, execution, **others)
-        self._ignores = context.consumer.ignores
         self._context = contextvars.Context()
         self._calls = TaskSet(on_error=self._outages.failed)
         self._owner: asyncio.Task[Any] | None = None
@@ -222,7 +221,7 @@ class TaskRunner(ConsumerRunner):
             if self._stopping or time.monotonic() >= unit.expires_at:
                 self._put_back([self._ready.popleft()])
                 continue
-            needs_token = unit.parts or not all(self._ignores(one.entry) for one in unit.batch.entries)
+            needs_token = unit.parts or self._execution.needs_token(unit.batch)
             if needs_token and not self._rate.spend():
                 break
             self._ready.popleft()
