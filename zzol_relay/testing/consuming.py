@@ -33,7 +33,7 @@ async def run_consumers(relay: Relay, *, timeout: Duration = 10.0) -> None:
 
     The consumers also handle direct events, replayed dead letters, and any events that handlers record. Handlers may be
     ``def`` or ``async def``. You don't need to start the relay, and you can call this function repeatedly. In a
-    synchronous test, use ``asyncio.run(run_consumers(relay))``.
+    synchronous test, use ``asyncio.run(run_consumers(relay))``. A ``rate`` applies only if the relay is started.
 
     Raises ``AssertionError`` as soon as a handler fails or raises ``RetryLater``; the next call retries that event,
     whatever its backoff is.
