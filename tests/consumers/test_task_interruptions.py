@@ -33,8 +33,10 @@ from tests.support.waiting import MAX_WAIT, until, wait_until
 from zzol_relay import GiveUp, RejectedError
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.database.connections.errors import RolledBackError
+from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
 from zzol_relay.consumers.redis.group import Group
 from zzol_relay.consumers.scheduling.drain import ShardDrain
+from zzol_relay.consumers.shard_reader import ShardReader
 from zzol_relay.consumers.tasks import execution as task_execution
 from zzol_relay.consumers.tasks import runner
 from zzol_relay.consumers.webhooks import execution
@@ -74,6 +76,53 @@ def test_a_shard_moves_only_after_its_call(start_task, service, effects, redis_c
     service.gate.set()
     wait_until(lambda: group_is_done(redis_client))
     assert (service.of("A"), effects.of("A"), moved) == ([1, 2, 3], [10, 20, 30], [2, 3])
+
+
+def test_a_call_that_hangs_during_a_handover_holds_up_only_its_channel(
+    start_task, service, engine, redis_client, monkeypatch
+):
+    """The handover is postponed for one call, and meanwhile another one begins to hang."""
+    monkeypatch.setattr("zzol_relay.consumers.scheduling.drain._TIMEOUT_SECONDS", 0.02)
+    monkeypatch.setattr("zzol_relay.consumers.scheduling.drain._SECOND_TIMEOUT_SECONDS", 0.1)
+    postponements = spy(monkeypatch, ShardDrain, "_suspend_slow")
+    attempts = spy(monkeypatch, ShardDrain, "attempt")
+    first_call = threading.Event()
+    moved = []
+    service.slow = {2}
+    add_numbers(redis_client, "A", [1])
+    start_task(lambda event: (service(event), first_call.wait(MAX_WAIT)))
+    service.wait_for(1)
+    monkeypatch.setattr("zzol_relay.consumers.runner.time.time_ns", lambda: 1)
+    start_task(lambda event: moved.append(event.data))
+    wait_until(lambda: postponements)
+    add_entry(redis_client, "B", 2)
+    service.wait_for(2)
+    first_call.set()
+    wait_until(lambda: len(attempts) == 2)
+    add_entry(redis_client, "B", 3)
+    add_entry(redis_client, "C", 4)
+    wait_until(lambda: service.of("C"))
+    assert (service.of("B"), moved) == ([2], [])
+    service.gate.set()
+    wait_until(lambda: moved == [3])
+
+
+def test_a_hung_call_does_not_keep_a_shard_from_recovering(start_task, service, redis_client, monkeypatch):
+    monkeypatch.setattr("zzol_relay.consumers.shard_reader._MAX_CALL_WAIT_SECONDS", 0.1)
+    finishes = spy(monkeypatch, ShardReader, "_finish_calls")
+    service.slow = {1}
+    add_numbers(redis_client, "A", [1, 2])
+    start_task()
+    service.wait_for(1)
+    # As after a failover, the reader gives up its lease, and starts over.
+    monkeypatch.setattr(ConsumerSafeguards, "must_resume", lambda *arguments: not finishes)
+    wait_until(lambda: finishes)
+    add_entry(redis_client, "B", 3)
+    wait_until(lambda: service.of("B"))
+    assert service.of("A") == [1]
+    service.gate.set()
+    wait_until(lambda: group_is_done(redis_client))
+    assert service.of("A") == [1, 2]
 
 
 @pytest.mark.parametrize("on_success", [None, book])

@@ -431,8 +431,8 @@ class ConsumerBehind(TelemetryEvent):
         oldest_age: The age of the oldest unhandled entry, in seconds.
         trimmed_after: Normally 0. If a process without ``groups=True`` is trimming the stream by age, this is the age
             in seconds at which it deletes entries, even unread ones.
-        planned_wait: How many seconds of ``oldest_age`` are explained by the consumer's own ``retry_delay`` and
-            ``retry_delay_max``. The remainder is the longest time that any entry has waited for another reason.
+        planned_wait: How many seconds of ``oldest_age`` are explained by the consumer's ``rate``, or its own
+            ``retry_delay`` and ``retry_delay_max``. The remainder is the longest wait for any other reason.
     """
 
     consumer: str

@@ -145,7 +145,7 @@ METRICS = (
     Metric(
         "zzol_consumer_planned_wait_seconds",
         "gauge",
-        "The part of the oldest entry's age that the consumer's own retry delays explain.",
+        "The part of the oldest entry's age that the consumer's rate or own retry delays explain.",
         ("consumer", "stream_key"),
     ),
     Metric("zzol_last_publish_timestamp_seconds", "gauge", "When this process last published an event.", ("path",)),

@@ -16,7 +16,7 @@ same reason, a shard moves only when it has no calls in flight. Its process hand
 1. It stops taking the shard's events and waits up to half a second. If all calls finish in that time, the shard moves.
 2. Otherwise, it postpones the move until the slow calls finish. Meanwhile, it resumes the shard's other channels, so
    that one slow call doesn't stall them all.
-3. It stops again, and this time waits for every call to finish. The shard then moves.
+3. It stops again, and waits much longer. If a call still hasn't finished, it returns to step 2.
 
 **A replay never overlaps a live call in the same channel.** It runs in the process that reads the channel, where the
 two take turns. The replay also locks its dead letter so that it can't be discarded, and its lane in case the shard

@@ -2,7 +2,8 @@
 
 A shard can move to another process only while it has no requests in flight, so a drain attempt briefly suspends all its
 lanes. If some requests don't finish in that time, the handover is postponed until they do, and the other lanes resume.
-Each handover is postponed at most once, so the shard moves even if every request is slow.
+Each further attempt waits longer, so the shard moves even if every request is slow. A call that hangs keeps the shard
+in this process, where it holds up only its own channel.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ from collections.abc import Callable
 from zzol_relay.consumers.scheduling.lanes import Lanes
 
 _TIMEOUT_SECONDS = 0.5
+_SECOND_TIMEOUT_SECONDS = 30.0
+"""This doubles with each further attempt."""
 _POLL_SECONDS = 0.02
 
 
@@ -23,25 +26,27 @@ class ShardDrain:
     def __init__(self, lanes: Lanes, stream_key: str) -> None:
         self._lanes = lanes
         self._key = stream_key
-        self.was_postponed = False
+        self._timeout = _TIMEOUT_SECONDS
         self._slow: set[str] = set()
 
-    async def attempt(self, report_alive: Callable[[], None]) -> bool:
-        """Try to drain the shard. Return False if the handover must be postponed.
+    @property
+    def was_postponed(self) -> bool:
+        return self._timeout > _TIMEOUT_SECONDS
+
+    async def attempt(self, report_alive: Callable[[], None], is_due: Callable[[], bool]) -> bool:
+        """Try to drain the shard while the handover ``is_due()``. Return False if it must be postponed.
 
         After this returns True, no new request starts until ``reset`` is called.
         """
         self._lanes.suspend(self._key, lambda lane: True)
-        if self.was_postponed:
-            return True
-        deadline = time.monotonic() + _TIMEOUT_SECONDS
-        while self._lanes.running(self._key) and time.monotonic() < deadline:
+        deadline = time.monotonic() + self._timeout
+        while self._lanes.running(self._key) and is_due() and time.monotonic() < deadline:
             report_alive()
             await asyncio.sleep(_POLL_SECONDS)
         self._slow = self._lanes.running(self._key)
         if not self._slow:
             return True
-        self.was_postponed = True
+        self._timeout = max(_SECOND_TIMEOUT_SECONDS, 2 * self._timeout)
         self._suspend_slow()
         return False
 
@@ -53,7 +58,7 @@ class ShardDrain:
         return bool(self._slow)
 
     def reset(self) -> None:
-        self.was_postponed = False
+        self._timeout = _TIMEOUT_SECONDS
         self._slow = set()
         self._lanes.resume(self._key)
 

@@ -71,6 +71,8 @@ class Lane:
     seconds_per_entry: float = 0.0
     backoff_ends_at: float | None = None
     """When the backoff after a failed attempt ends or ended. None if the lane has waited for anything else since."""
+    stuck_since: float | None = None
+    """When the lane began to wait without using up attempts, as in an outage. Such a wait may never end."""
 
     def take(self, count: int) -> None:
         self.taken = count
@@ -96,6 +98,10 @@ class Lane:
             self.backoff_ends_at = now + result.retry_in
         elif not result.handled:
             self.backoff_ends_at = None
+        if result.handled or result.failure_kind is FailureKind.FAILED:
+            self.stuck_since = None
+        elif result.failure_kind or result.retry_in:
+            self.stuck_since = self.stuck_since or now
 
     def unplanned_ages(self, now: float, redis_now: float) -> Iterator[tuple[str, float]]:
         """Yield each entry's shard key and how long it has waited, counting from the end of the last backoff.
