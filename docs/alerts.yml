@@ -93,7 +93,7 @@ groups:
           summary: Events were trimmed from Redis before a subscription read them.
           runbook: docs/operations.md#subscriptionmissedentries
       - alert: StreamHeldUp
-        # A wait that the consumer's own retry delays planned doesn't count. "or" covers processes without that metric.
+        # A wait for the consumer's rate or own retry delays doesn't count. "or" covers processes without that metric.
         expr: >-
           max by (consumer, stream_key) (
           (zzol_consumer_oldest_age_seconds - zzol_consumer_planned_wait_seconds)
