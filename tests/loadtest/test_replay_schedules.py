@@ -162,5 +162,5 @@ def test_the_requests_of_a_channel_never_overlap(servers, name):
 @pytest.mark.release
 def test_an_overlap_of_two_processes_is_found(servers, monkeypatch):
     monkeypatch.setattr(ShardDrain, "attempt", mock.AsyncMock(return_value=True))
-    monkeypatch.setattr(ShardReader, "_finish_requests", mock.AsyncMock())
+    monkeypatch.setattr(ShardReader, "_finish_calls", mock.AsyncMock())
     assert kinds_found(servers, WEBHOOK_CASES["a handover"]) == {"overlapping requests"}
