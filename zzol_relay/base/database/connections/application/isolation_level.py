@@ -20,8 +20,9 @@ from zzol_relay.base.database.sqlalchemy_private import call_at_checkin, replace
 
 _IN_TRANSACTION = 1568
 _CHAINS = "zzol_relay.chains_transactions"
-# MariaDB and MySQL each ignore the other's conditional comment.
-_SELECT_LEVEL = "SELECT /*M! @@SESSION.tx_isolation */ /*!80000 @@SESSION.transaction_isolation */ AS session_level"
+# MariaDB and MySQL each ignore the other's conditional comment. This module's labels match the ProxySQL rule that sends
+# the relay's queries to the writer.
+_SELECT_LEVEL = "SELECT /*M! @@SESSION.tx_isolation */ /*!80000 @@SESSION.transaction_isolation */ AS zzol_level"
 
 
 def session_level(connection: Connection) -> str:
@@ -79,7 +80,7 @@ def _suspend_autocommit(connection: Connection, level: str) -> None:
     options = connection.get_execution_options()
     if in_autocommit(connection):
         # Ask the server, because the status flag that the driver reports is wrong behind some proxies.
-        if connection.exec_driver_sql("SELECT @@SESSION.autocommit AS autocommits").scalar_one():
+        if connection.exec_driver_sql("SELECT @@SESSION.autocommit AS zzol_autocommit").scalar_one():
             call_at_checkin(connection, lambda driver: driver.autocommit(True))
         pooled: Any = connection.connection
         pooled.dbapi_connection.autocommit(False)
@@ -92,7 +93,7 @@ def _chains_transactions(connection: Connection) -> bool:
     """Return whether each commit starts another transaction, which would pass our level on to the application."""
     info = connection.info
     if _CHAINS not in info:
-        info[_CHAINS] = _select_text(connection, "SELECT @@SESSION.completion_type AS completion") == "CHAIN"
+        info[_CHAINS] = _select_text(connection, "SELECT @@SESSION.completion_type AS zzol_completion") == "CHAIN"
     return bool(info[_CHAINS])
 
 

@@ -24,7 +24,7 @@ def refuse_unread_rows(dbapi_connection: Any) -> None:
 
 
 def has_unread_rows(dbapi_connection: Any) -> bool:
-    """Return whether rows are being streamed, or further results may follow. This sends nothing to the server."""
+    """Return whether rows are being streamed, or further results may follow. This normally sends no statement."""
     driver = getattr(dbapi_connection, "driver_connection", dbapi_connection)
     if hasattr(driver, "store_result"):
         return _has_unread_on_mysqlclient(driver)
