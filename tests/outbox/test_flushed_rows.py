@@ -41,6 +41,11 @@ class Replaced(BaseModel):
     new: PublicTicket
 
 
+class Closed(BaseModel):
+    ticket: PublicTicket
+    watchers: list[int]
+
+
 class Table(sqlmodel.SQLModel, registry=registry()):
     pass
 
@@ -57,7 +62,7 @@ def relay(sqlite_engine, make_relay):
     with Session(sqlite_engine) as session, session.begin():
         session.add_all([Ticket(id=1, assignee=Agent(id=1)), Agent(id=2)])
     relay = make_relay(sqlite_engine, start=False, mode="polling")
-    relay.declare("room", changed=PublicTicket, replaced=Replaced)
+    relay.declare("room", changed=PublicTicket, replaced=Replaced, closed=Closed)
     return relay
 
 
@@ -106,3 +111,10 @@ def test_an_untyped_row_gets_back_the_columns_that_the_flush_has_expired(sqlite_
         {"id": 1, "points": 1, "edits": 0},
         {"scores": [{"id": 1, "points": 2, "edits": 1}]},
     ]
+
+
+def test_an_iterator_beside_a_deleted_row_keeps_its_items(relay, sqlite_engine):
+    with Session(sqlite_engine) as session, session.begin():
+        session.delete(ticket := session.get(Ticket, 1))
+        relay.record(session, "room:A", "closed", {"ticket": ticket, "watchers": (each for each in (1, 2))})
+    assert stored(sqlite_engine) == [{"ticket": {"id": 1, "version": 1, "assignee_id": 1}, "watchers": [1, 2]}]

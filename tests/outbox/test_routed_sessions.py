@@ -161,6 +161,18 @@ def test_a_connection_that_was_given_to_the_session_may_have_written_before(rela
     assert (count(engine, "shop_order"), values(redis_client)) == (1, [1])
 
 
+def test_a_session_that_stays_on_the_primary_after_a_flush_records_there(relay, engine, sqlite_engine, redis_client):
+    class StickySession(Session):
+        def get_bind(self, *arguments, **keywords):
+            return engine if self.info.get("has_written") else sqlite_engine
+
+    event.listen(StickySession, "before_flush", lambda session, *_: session.info.update(has_written=True))
+    with StickySession() as session, session.begin():
+        session.add(Room(id=1))
+        relay.record(session, "room:A", "t", 1)
+    assert (count(engine, "shop_room"), values(redis_client)) == (1, [1])
+
+
 @pytest.mark.extended
 def test_a_two_phase_commit_may_use_both_connections(relay, engine, make_engine, redis_client):
     with RoutingSession(engine, info={"orders": make_engine(engine.url)}, twophase=True) as session, session.begin():

@@ -125,3 +125,12 @@ def test_the_flush_of_record_spares_a_stream_on_another_connection(producer, eng
         with pytest.raises(RecordingError, match="unread rows"):
             producer.record(session, "room:A", "t")
         assert [each.id for each in (first, *rows)] == IDS
+
+
+def test_the_flush_of_record_spares_a_stream_on_a_connection_that_the_session_has_not_used_yet(producer, engine):
+    with engine.begin() as connection, Session(connection) as session:
+        rows = connection.scalars(STREAM)
+        session.add(Member(id=11, visits=0))
+        with pytest.raises(RecordingError, match="unread rows"):
+            producer.record(session, "room:A", "t")
+        assert rows.all() == IDS

@@ -6,19 +6,17 @@ Flushing first also means that no statement has to run between ``record()`` and 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
 from sqlalchemy.orm import Session, object_mapper
 
-from zzol_relay.base.database.connections.application.routing import bind_in_flush
 from zzol_relay.base.database.connections.application.unread_rows import has_unread_rows, refuse_unread_rows
-from zzol_relay.base.database.sqlalchemy_private import is_flushing
+from zzol_relay.base.database.sqlalchemy_private import as_if_flushing, connections_of, is_flushing
 from zzol_relay.base.errors import EventError
 from zzol_relay.base.events.event import Event
 from zzol_relay.base.events.pydantic_models import is_model
-from zzol_relay.outbox.sessions import routed_connections
 
 
 def autoflush(session: Session, events: Sequence[Event], encode: Callable[[Event], object]) -> None:
@@ -32,8 +30,10 @@ def autoflush(session: Session, events: Sequence[Event], encode: Callable[[Event
     loaded = []
     if deleted or any(is_model(row) for row in changed):
         for event in events:
-            rows = _rows_in(event.data)
-            if any(row in deleted for row in rows):
+            values = list(_values_in(event.data))
+            rows = [each for each in values if _is_row(each)]
+            # An iterator can be read only once, so it must be left for the caller.
+            if any(row in deleted for row in rows) and not any(isinstance(each, Iterator) for each in values):
                 # This loads the attributes that the event needs. If it is invalid, the caller will find that out again.
                 with session.no_autoflush, suppress(EventError):
                     encode(event)
@@ -46,17 +46,17 @@ def autoflush(session: Session, events: Sequence[Event], encode: Callable[[Event
 
 
 def _refuse_flush_into_stream(session: Session, rows: Sequence[object]) -> None:
-    """Refuse if a Session with several connections would flush on one that has unread rows."""
-    for connection in routed_connections(session):
-        if rows and has_unread_rows(connection.connection.dbapi_connection):
-            binds = [bind_in_flush(session, mapper=mapper) for mapper in {object_mapper(row) for row in rows}]
+    """Refuse if the Session would flush these rows on a connection that has unread rows."""
+    for connection in connections_of(session) if rows else ():
+        if has_unread_rows(connection.connection.dbapi_connection):
+            with as_if_flushing(session):
+                binds = [session.get_bind(mapper) for mapper in {object_mapper(row).base_mapper for row in rows}]
             if connection in binds or connection.engine in binds:
                 refuse_unread_rows(connection.connection.dbapi_connection)
 
 
-def _rows_in(data: object) -> list[Any]:
-    """Return the ORM objects in an event's data, without following their relationships."""
-    rows = []
+def _values_in(data: object) -> Iterator[Any]:
+    """Yield an event's data and everything in it, without looking into ORM objects."""
     seen: set[int] = set()
     waiting: list[Any] = [data]
     while waiting:
@@ -64,12 +64,14 @@ def _rows_in(data: object) -> list[Any]:
         if id(value) in seen:
             continue
         seen.add(id(value))
-        if "_sa_instance_state" in getattr(value, "__dict__", ()):
-            rows.append(value)
-        elif isinstance(value, dict):
+        yield value
+        if isinstance(value, dict):
             waiting += value.values()
         elif isinstance(value, list | tuple | set | frozenset):
             waiting += value
-        elif is_model(value) or dataclasses.is_dataclass(value):
+        elif (is_model(value) or dataclasses.is_dataclass(value)) and not _is_row(value):
             waiting += getattr(value, "__dict__", {}).values()
-    return rows
+
+
+def _is_row(value: object) -> bool:
+    return "_sa_instance_state" in getattr(value, "__dict__", ())

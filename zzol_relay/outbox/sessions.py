@@ -94,12 +94,6 @@ def track_given_connection(session: Session, connection: Connection) -> None:
         routing.watched[connection].was_used_before = True
 
 
-def routed_connections(session: Session) -> list[Connection]:
-    """Return the usable connections of a Session that overrides ``get_bind``."""
-    routing = _tracker_of(session).routing
-    return [] if routing is None else [each for each in routing.watched if not each.invalidated]
-
-
 def call_at_end(session: Session, callback: Callable[[bool], None]) -> None:
     """Call ``callback(committed)`` when the Session commits or is closed. A rollback discards the callback."""
     _current_scope(session).callbacks.append(callback)

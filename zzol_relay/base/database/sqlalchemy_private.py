@@ -177,6 +177,14 @@ def connections_version(transaction: SessionTransaction | None) -> int:
     return 0 if transaction is None else len(transaction._connections)
 
 
+def connections_of(session: Session) -> list[Connection]:
+    """Return the usable connections that the Session's transaction has joined, or that the Session was given."""
+    transaction = session.get_transaction()
+    joined = () if transaction is None else transaction._connections
+    binds = {*joined, session.bind, *session_binds(session).values()}
+    return [each for each in binds if isinstance(each, Connection) and not each.closed and not each.invalidated]
+
+
 def is_committed_by(transaction: SessionTransaction, connection: Connection) -> bool:
     """Return whether the Session's commit ends the connection's transaction, which may instead be an outer one."""
     _, joined, should_commit, _ = transaction._connections[connection]
