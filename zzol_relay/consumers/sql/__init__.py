@@ -3,6 +3,7 @@
 1. ``inbox``: records which events a consumer has handled. ``lone_event`` is the fast path for a single event,
    and ``reservation`` lets that event do without a savepoint.
 2. ``dead_letter_queue``: stores events that couldn't be handled. The ``dead_letters`` package shows them to operators.
+   ``open_letters`` finds the letter that a replay would overtake.
 3. ``groups``: tracks which consumer groups exist, in case Redis loses them.
 4. ``bookmarks``: stores the committed offsets that a consumer rewinds to after a lossy failover.
 5. ``isolation``: sets each transaction's isolation level. ``driver`` sends the statements around a handler.

@@ -14,18 +14,20 @@ from typing import Any, NamedTuple
 
 import msgspec
 from sqlalchemy import Connection, Row, Select, Update, bindparam, func, select
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from zzol_relay.base.database.by_key import force_index, update_by_key
 from zzol_relay.base.database.connections.binary_values import bytes_safe
 from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.database.connections.errors import is_denied
 from zzol_relay.base.database.dialect import ALL_ROWS, utc_now
 from zzol_relay.base.database.job_items import Outcome, consumer_replay, end_waits, next_retry
 from zzol_relay.base.database.last_applied import is_overtaken
+from zzol_relay.base.database.sqlalchemy_private import is_observed
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
-from zzol_relay.consumers.sql import lone_replay
+from zzol_relay.consumers.sql.driver import literal, qualified_name, read_row, write_on_driver
 from zzol_relay.consumers.sql.error_text import storable
 from zzol_relay.consumers.sql.open_letters import OPEN, OpenLetter, OpenLetters
 
@@ -223,7 +225,7 @@ class DeadLetterQueue:
         return None if self.is_pending(connection, older) else first
 
     def _lock(self, connection: Connection, query: Select[Any], consumer: str, pending: PendingReplay) -> Replay | None:
-        row = lone_replay.read_row(connection, query, {"consumer": consumer, "row": pending.id})
+        row = read_row(connection, query, {"consumer": consumer, "row": pending.id})
         return None if row is None else _to_replay(row, consumer, lambda id_: pending.channel)
 
     def find_older(self, connection: Connection, dead: Replay, last_applied: int) -> OpenLetter | None:
@@ -268,15 +270,39 @@ class DeadLetterQueue:
 
     def finish(self, connection: Connection, replays: Sequence[tuple[Replay, Outcome]]) -> None:
         """Mark replays as done, in the handlers' transaction."""
-        if len(replays) == 1:
-            ((dead, outcome),) = replays
-            if lone_replay.finish(connection, self._db.tables, dead.id, dead.replays, _attempts(dead), outcome):
-                return
+        if len(replays) == 1 and self._finish_in_one_statement(connection, *replays[0]):
+            return
         alike = defaultdict(list)
         for dead, outcome in replays:
             alike[outcome, dead.replays].append(dead)
         for (outcome, _), letters in alike.items():
             self._end(connection, letters, outcome, self._statements.finish)
+
+    def _finish_in_one_statement(self, connection: Connection, dead: Replay, outcome: Outcome) -> bool:
+        """Close a dead letter, and give its job items their outcome. Return False if one statement can't do both."""
+        if connection.dialect.name == "sqlite":
+            return False
+        items = self._db.tables.job_item
+        # With sql_safe_updates, MariaDB rejects a multi-table UPDATE even if it finds all its rows by key.
+        prefix = "SET STATEMENT sql_safe_updates = 0 FOR " if getattr(connection.dialect, "is_mariadb", False) else ""
+        statement = (
+            f"{prefix}UPDATE {qualified_name(connection, self._t)} AS letter"  # noqa: S608
+            f" LEFT JOIN {qualified_name(connection, items)} AS item FORCE INDEX (`ix_{items.name}_waiting`)"
+            f" ON item.waits_for IN ({', '.join(map(literal, _attempts(dead)))})"
+            " SET letter.status = 'DONE', letter.updated_at = UTC_TIMESTAMP(6),"
+            f" item.outcome = '{outcome.value}', item.waits_for = NULL"
+            f" WHERE letter.id = {dead.id} AND letter.status = 'PENDING' AND letter.replays = {dead.replays}"
+        )
+        try:
+            if is_observed(connection):
+                connection.exec_driver_sql(statement)
+            else:
+                write_on_driver(connection, statement)
+        except DBAPIError as error:
+            if not is_denied(error):
+                raise
+            return False
+        return True
 
     def put_back(self, connection: Connection, dead: Replay, error: str) -> None:
         """Turn a failed replay back into a dead letter."""

@@ -19,7 +19,7 @@ from __future__ import annotations
 import uuid
 from typing import NamedTuple
 
-from sqlalchemy import Connection, Table
+from sqlalchemy import Connection
 
 from zzol_relay.base.database.connections.application.interrupted import OutOfStepError
 from zzol_relay.consumers.sql.driver import literal, write_on_driver
@@ -91,11 +91,3 @@ def lock_if_next(connection: Connection, event: LoneEvent, condition: str, *, is
         connection.invalidate()
         raise OutOfStepError
     return row_count == expected
-
-
-def qualified_name(connection: Connection, table: Table) -> str:
-    """Return a table's name for use in raw SQL, applying any schema translation set on the application's engine."""
-    preparer = connection.dialect.identifier_preparer
-    name = preparer.format_table(table, use_schema=False)
-    schema = connection.schema_for_object(table)
-    return f"{preparer.quote_schema(schema)}.{name}" if schema else name
