@@ -22,7 +22,7 @@ LIMIT = "SELECT @@wait_timeout"
 @pytest.fixture
 def short_limit(monkeypatch):
     monkeypatch.setattr("zzol_relay.consumers.sql.idle_limit.IDLE_LIMIT_SECONDS", 1)
-    monkeypatch.setattr("zzol_relay.consumers.transactions.keepalive._PING_INTERVAL_SECONDS", 0.1)
+    monkeypatch.setattr("zzol_relay.consumers.sql.idle_limit._PING_INTERVAL_SECONDS", 0.1)
 
 
 @pytest.mark.parametrize(("given", "expected"), [("url", 600), ("engine", 600), ("engine with its own", 60)])
@@ -137,7 +137,7 @@ async def test_a_slow_async_handler_is_not_cut_off(driver, make_relay, engine, r
 def test_without_pings_the_locks_are_released_and_no_attempt_is_used(
     engine, start_consumer, redis_client, effects, monkeypatch
 ):
-    monkeypatch.setattr("zzol_relay.consumers.transactions.keepalive._PING_INTERVAL_SECONDS", 3600)
+    monkeypatch.setattr("zzol_relay.consumers.sql.idle_limit._PING_INTERVAL_SECONDS", 3600)
     connections = []
 
     def handle(session, event):

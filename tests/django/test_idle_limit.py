@@ -27,7 +27,7 @@ def scalar(query):
 @pytest.fixture
 def short_limit(monkeypatch):
     monkeypatch.setattr("zzol_relay.consumers.sql.idle_limit.IDLE_LIMIT_SECONDS", 1)
-    monkeypatch.setattr("zzol_relay.consumers.transactions.keepalive._PING_INTERVAL_SECONDS", 0.1)
+    monkeypatch.setattr("zzol_relay.consumers.sql.idle_limit._PING_INTERVAL_SECONDS", 0.1)
 
 
 @ON_ONE_DATABASE
@@ -115,7 +115,7 @@ def test_a_slow_handler_is_not_cut_off(work, project, engine, redis_client):
 @ON_ONE_DATABASE
 @pytest.mark.usefixtures("short_limit")
 def test_without_pings_the_locks_are_released_and_no_attempt_is_used(project, engine, redis_client, monkeypatch):
-    monkeypatch.setattr("zzol_relay.consumers.transactions.keepalive._PING_INTERVAL_SECONDS", 3600)
+    monkeypatch.setattr("zzol_relay.consumers.sql.idle_limit._PING_INTERVAL_SECONDS", 3600)
     project(**OUTBOX)
     connections = []
 

@@ -16,7 +16,7 @@ def slow_down_pings(monkeypatch: pytest.MonkeyPatch) -> None:
     pattern = known.pattern.replace(b"'keepalive'", rb"SLEEP\(0.5\)")
     monkeypatch.setattr(statement_effects, "_WHOLE_STATEMENT", re.compile(pattern, known.flags))
     monkeypatch.setattr("zzol_relay.consumers.sql.idle_limit.KEEPALIVE", _SLOW_PING)
-    monkeypatch.setattr("zzol_relay.consumers.transactions.keepalive._PING_INTERVAL_SECONDS", 0.7)
+    monkeypatch.setattr("zzol_relay.consumers.sql.idle_limit._PING_INTERVAL_SECONDS", 0.7)
 
 
 def is_pinging(engine: Engine) -> bool:

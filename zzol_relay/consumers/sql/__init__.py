@@ -13,6 +13,6 @@
 8. ``replay_connection``: holds a webhook replay's locks while its request is in flight.
 9. ``committing_statements``: refuses the statements that would commit a handler's transaction.
 10. ``missing_events``: finds the outbox rows of entries that are missing from Redis.
-11. ``idle_limit``: makes the server end the transaction of a frozen process.
+11. ``idle_limit``: makes the server end the transaction of a frozen process, and pings for a slow handler.
 12. ``current_database``: switches back after a handler that has selected another database.
 """

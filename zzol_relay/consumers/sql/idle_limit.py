@@ -21,7 +21,10 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from sqlalchemy import Connection
+from sqlalchemy.util import greenlet_spawn
 
+from zzol_relay.base.background.executors import ResilientExecutor
+from zzol_relay.base.background.tasks import TaskSet
 from zzol_relay.base.database.connections.application.before_command import (
     Work,
     command_hook,
@@ -35,6 +38,7 @@ from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.consumers.sql.driver import send_to_driver
 
 IDLE_LIMIT_SECONDS = 600
+_PING_INTERVAL_SECONDS = 120.0
 
 _IS_SET = "zzol_relay.has_idle_limit"
 _WATCH = "zzol_relay.command_watch"
@@ -119,6 +123,44 @@ class IdleLimit:
             cursor = self._driver.cursor()
             cursor.execute(statement)
             cursor.close()
+
+
+class Keepalive:
+    """Pings the connections of slow handlers, so that the limit ends only the transactions of a frozen process.
+
+    It calls each function that stays in ``pings`` for a whole interval. Any thread may change that set.
+    """
+
+    def __init__(self, *, is_async: bool) -> None:
+        self.pings: set[Callable[[], None]] = set()
+        self._is_async = is_async
+        self._seen: set[Callable[[], None]] = set()
+        self._tasks = TaskSet()
+        self._threads: ResilientExecutor | None = None
+        self._timer: asyncio.TimerHandle | None = None
+
+    def start(self, concurrency: int) -> None:
+        if not self._is_async:
+            # One thread for each transaction, so that an unresponsive connection doesn't delay the others' pings.
+            self._threads = ResilientExecutor("consumer-keepalive", concurrency)
+        self._tick()
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._threads is not None:
+            self._threads.shutdown(wait=False, cancel_futures=True)
+
+    def _tick(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(_PING_INTERVAL_SECONDS, self._tick)
+        current = self.pings.copy()
+        slow = current & self._seen
+        self._seen = current
+        for ping in slow:
+            if self._threads is None:
+                self._tasks.start(greenlet_spawn(ping), name="zzol-relay-keepalive")
+            else:
+                self._threads.submit(ping)
 
 
 class _CommandWatch:

@@ -35,14 +35,13 @@ from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.handler_calls import HandlerCalls, converting_exit_exceptions
 from zzol_relay.consumers.monitoring.handler_span import HandlerSpan
 from zzol_relay.consumers.sessions import Scope, SessionScope, handler_session_class
-from zzol_relay.consumers.sql.idle_limit import IdleLimit
+from zzol_relay.consumers.sql.idle_limit import IdleLimit, Keepalive
 from zzol_relay.consumers.sql.isolation import read_committed
 from zzol_relay.consumers.sql.kept_connections import Borrower, KeptConnections, StaleConnectionError
 from zzol_relay.consumers.sql.routing import Routing
 from zzol_relay.consumers.timeouts import HandlerTimeout
 from zzol_relay.consumers.transactions.gate import Gate
 from zzol_relay.consumers.transactions.guard import SessionGuard
-from zzol_relay.consumers.transactions.keepalive import Keepalive
 from zzol_relay.consumers.transactions.late_use import LateWrites
 from zzol_relay.consumers.transactions.stores import ConsumerStores
 from zzol_relay.consumers.transactions.transaction import Transaction
