@@ -1,6 +1,7 @@
 """``relay.now()``: a game's rules, its timers and its events share one clock."""
 
 import time
+import uuid
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -9,7 +10,7 @@ from sqlalchemy import select
 
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import until
-from zzol_relay import InvalidEventError, Stream
+from zzol_relay import Event, InvalidEventError, Stream
 from zzol_relay.app.internals import process_of
 from zzol_relay.testing import pass_time, recorded_events, set_time, stream_entries
 from zzol_relay.testing.clock import START, reset_clock
@@ -169,3 +170,13 @@ def test_the_end_of_a_block_becomes_a_delay(relay, engine):
         eve, max_ = sorted(connection.scalars(select(block.c.ends_at)))
     assert abs(eve.replace(tzinfo=UTC) - datetime.now(UTC) - HOUR) < MINUTE
     assert max_.year == 9999
+
+
+async def test_a_refused_repeat_does_not_move_its_timer(relay, engine):
+    event = Event("room:A", "ended", event_id=uuid.uuid4())
+    with relay.begin(engine) as connection:
+        relay.record(connection, event, at=relay.now() + MINUTE)
+    with pytest.raises(InvalidEventError, match="scheduled before"), relay.begin(engine) as connection:
+        relay.record(connection, event, at=relay.now() + HOUR)
+    await pass_time(relay, MINUTE, timeout=TIMEOUT)
+    assert types(relay) == ["ended"]

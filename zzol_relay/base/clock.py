@@ -26,9 +26,12 @@ class Clock:
         """Return the time as the application sees it, without counting as a call of ``now()``."""
         return datetime.now(UTC)
 
-    def for_database(self, event_id: uuid.UUID, at: datetime | timedelta, now: datetime) -> datetime | timedelta:
+    def for_database(self, at: datetime | timedelta, now: datetime) -> datetime | timedelta:
         """Convert a new timer's ``at`` for the database's clock. ``now`` is the ``application_time()`` of the call."""
         return at
+
+    def note_timer(self, event_id: uuid.UUID, at: datetime | timedelta, now: datetime) -> None:
+        """Take note of a timer that the database has accepted."""
 
     def to_real_time(self, timestamp: float) -> float:
         """Convert one of the application's Unix times to the real time that is equally far away."""

@@ -65,20 +65,25 @@ class SimulatedClock(Clock):
     def application_time(self) -> datetime:
         return self.moment if self.was_read else datetime.now(UTC)
 
-    def for_database(self, event_id: uuid.UUID, at: datetime | timedelta, now: datetime) -> datetime | timedelta:
+    def for_database(self, at: datetime | timedelta, now: datetime) -> datetime | timedelta:
         # Return a time where possible. As delays, two equal times would differ by the latency of their statements.
         if not self.was_read:
             is_date_frozen = _real_time() is not time.time
             return at - now if is_date_frozen and isinstance(at, datetime) else at
         if isinstance(at, timedelta):
-            self._given_as_delay.append(event_id.bytes)
-            self.due_times[event_id.bytes] = now + at
             return at
         if at < now - _MAX_LAG:
             raise InvalidEventError("at", f"{at} {_TOO_OLD}")
-        self.due_times[event_id.bytes] = at.astimezone(UTC)
         moment, running_since = self._reading
         return at - moment if running_since is None else running_since + (at - moment)
+
+    def note_timer(self, event_id: uuid.UUID, at: datetime | timedelta, now: datetime) -> None:
+        if not self.was_read:
+            return
+        if isinstance(at, timedelta):
+            self._given_as_delay.append(event_id.bytes)
+            at = now + at
+        self.due_times[event_id.bytes] = at.astimezone(UTC)
 
     def to_real_time(self, timestamp: float) -> float:
         delay = timestamp - self.moment.timestamp()
