@@ -19,7 +19,7 @@ from sqlalchemy.exc import OperationalError
 from loadtest.schedules.clock import Clock
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.redis.connections import sync_client
-from zzol_relay.consumers.failures.replays import UnfinishedReplays
+from zzol_relay.consumers.failures.unfinished_calls import UnfinishedReplays
 
 _HANG_TIMEOUT_SECONDS = 60.0
 

@@ -21,8 +21,7 @@ from zzol_relay.consumers.failures.failure_recorder import FailureRecorder
 from zzol_relay.consumers.failures.give_up import GiveUpCall
 from zzol_relay.consumers.failures.replay_lanes import ReplayBatch
 from zzol_relay.consumers.failures.replay_queue import ReplayQueue
-from zzol_relay.consumers.failures.replay_scheduler import ReplayScheduler
-from zzol_relay.consumers.failures.replays import OutageError
+from zzol_relay.consumers.failures.replay_scheduler import OutageError, ReplayScheduler
 from zzol_relay.consumers.failures.transient_errors import is_unavailable
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult

@@ -4,8 +4,8 @@
    errors that don't use up an attempt.
 2. ``failure_recorder``: stores failed attempts for operators to inspect.
 3. ``replayer``: handles the dead letters that operators replay. ``replay_queue`` finds them and tracks postponed ones,
-   ``replay_scheduler`` and ``replay_lanes`` divide them among transactions, and ``replays`` detects those that crash
-   the process, using ``unfinished_calls``.
+   ``replay_scheduler`` and ``replay_lanes`` divide them among transactions, and ``unfinished_calls`` detects those that
+   crash the process.
 4. ``give_up``: calls the consumer's ``on_give_up`` callback after an event's last attempt, or after ``GiveUp``.
 5. ``stops``: gives back the attempts that a graceful stop has interrupted.
 

@@ -12,7 +12,6 @@ from zzol_relay.base.background.tasks import end_tasks, start_task
 from zzol_relay.base.log import get_logger
 from zzol_relay.consumers.failures.replay_lanes import ReplayBatch, ReplayLanes
 from zzol_relay.consumers.failures.replay_queue import ReplayQueue
-from zzol_relay.consumers.failures.replays import OutageError
 from zzol_relay.consumers.sql.dead_letter_queue import PendingReplay
 
 _log = get_logger("zzol_relay.consumer")
@@ -21,6 +20,10 @@ _POLL_SECONDS = 1.0
 """How often to look for new replays while others are still running."""
 
 _Run = Callable[[ReplayBatch], Coroutine[Any, Any, bool]]
+
+
+class OutageError(Exception):
+    """The database or Redis is unavailable. Nothing was changed, and no entry is at fault."""
 
 
 class ReplayScheduler:

@@ -1,17 +1,38 @@
-"""Count the calls that started but never finished, to detect a replay or a callback that crashes its process."""
+"""Count the calls that started but never finished, to detect a replay or a callback that crashes its process.
+
+Every running replay has a marker. One whose marker was left behind is a *suspect*, and runs alone from then on. It then
+gets a second marker, and only those count as crashes.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import secrets
+from collections import deque
 from collections.abc import Collection, Sequence
 
+from zzol_relay.base.database.sqlalchemy_versions import await_
+from zzol_relay.base.errors import RelayError
 from zzol_relay.base.log import get_logger
 from zzol_relay.consumers.redis.group import Group
+from zzol_relay.consumers.sql.dead_letter_queue import Replay
 
 _log = get_logger("zzol_relay.consumer")
 
 MAX_UNFINISHED_CALLS = 3
 """Allow several unfinished calls, because another event's handler may have caused the crash."""
+_MAX_SUSPECTS = 1000
+_EVENT_LOOP_TIMEOUT_SECONDS = 60.0
+"""How long a handler's thread waits for the event loop. The limit is needed because the loop may have stopped."""
+
+
+class SuspectsError(Exception):
+    """Another process has started the ``suspects`` without finishing them. No handler was called."""
+
+    def __init__(self, suspects: Sequence[Replay]) -> None:
+        super().__init__("another process has begun these replays")
+        self.suspects = suspects
 
 
 class UnfinishedCalls:
@@ -46,3 +67,61 @@ class UnfinishedCalls:
             "could not update the count of unfinished calls in Redis; the consumer continues",
             extra={"consumer": self._group.name, "error": repr(error)},
         )
+
+
+class UnfinishedReplays:
+    """Keeps one consumer's markers. Only ``begin`` and ``end_later`` may be called from another thread."""
+
+    def __init__(self, calls: UnfinishedCalls) -> None:
+        self._calls = calls
+        self._suspects: deque[str] = deque(maxlen=_MAX_SUSPECTS)
+        self._committed: deque[str] = deque()
+
+    def begin(
+        self, replays: Sequence[Replay], loop: asyncio.AbstractEventLoop, *, is_on_loop: bool, is_alone: bool
+    ) -> None:
+        """Set the markers. Raise if a suspect is new or isn't alone, or if it has crashed too many processes.
+
+        The caller must hold the dead letters' locks, to exclude concurrent attempts.
+        """
+        begin = self._begin(replays, is_alone=is_alone)
+        if is_on_loop:
+            await_(begin)
+            return
+        with contextlib.suppress(TimeoutError):
+            asyncio.run_coroutine_threadsafe(begin, loop).result(_EVENT_LOOP_TIMEOUT_SECONDS)
+
+    def end_later(self, replays: Sequence[Replay], *, is_alone: bool) -> None:
+        """Clear the markers on the next ``begin`` or ``flush``. Committed replays won't run again, so they can wait."""
+        self._committed.extend(_markers(replays, is_alone=is_alone))
+
+    async def flush(self) -> None:
+        await self._calls.end(*self._take_committed())
+
+    async def end(self, replays: Sequence[Replay], *, is_alone: bool) -> None:
+        await self._calls.end(*_markers(replays, is_alone=is_alone))
+
+    async def _begin(self, replays: Sequence[Replay], *, is_alone: bool) -> None:
+        left = await self._calls.begin_all(_markers(replays, is_alone=is_alone), self._take_committed())
+        suspects = [dead for dead in replays if left.get(_running(dead))]
+        if suspects and not (is_alone and _running(suspects[0]) in self._suspects):
+            self._suspects.extend(map(_running, suspects))
+            raise SuspectsError(suspects)
+        if (crashes := left.get(_alone(replays[0]), 0)) >= MAX_UNFINISHED_CALLS:
+            raise RelayError(f"begun {crashes} times and never finished: does its handler end the process?")
+
+    def _take_committed(self) -> list[str]:
+        return [self._committed.popleft() for _ in range(len(self._committed))]
+
+
+def _markers(replays: Sequence[Replay], *, is_alone: bool) -> list[str]:
+    return [*map(_running, replays), *map(_alone, replays if is_alone else ())]
+
+
+def _running(dead: Replay) -> str:
+    """Return the marker name. It includes the replay count, so each operator request is counted separately."""
+    return f"{dead.id}-{dead.replays}"
+
+
+def _alone(dead: Replay) -> str:
+    return f"{_running(dead)}-alone"

@@ -7,9 +7,8 @@ from collections.abc import Mapping
 
 from zzol_relay.base.database.failed_attempts import FailedAttempts
 from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
-from zzol_relay.consumers.failures.replays import UnfinishedReplays
 from zzol_relay.consumers.failures.running_retries import RunningRetries
-from zzol_relay.consumers.failures.unfinished_calls import UnfinishedCalls
+from zzol_relay.consumers.failures.unfinished_calls import UnfinishedCalls, UnfinishedReplays
 from zzol_relay.consumers.redis.group import Group
 from zzol_relay.consumers.sql.dead_letter_queue import DeadLetterQueue
 from zzol_relay.consumers.sql.inbox import Inbox
