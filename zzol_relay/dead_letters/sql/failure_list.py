@@ -782,13 +782,13 @@ class FailureList(Generic[Letter, Id]):
         return or_(and_(key == position.key, id < position.id), key < position.key)
 
     def _in_channels(self, wanted: DeadLetterFilter, name: str) -> ColumnElement[bool]:
-        c = self._t.c
+        channel: ColumnElement[str] = self._t.c.channel
         if ":" in name:
-            return c.channel == name
+            return channel == name
         # The server refuses to compare an ASCII column with other text.
-        in_whole_stream = in_stream(c.stream_key, self._key_prefix, name) if name.isascii() else false()
+        in_whole_stream = in_stream(self._t.c.stream_key, self._key_prefix, name) if name.isascii() else false()
         matches_key = isinstance(wanted, FrozenFilter) and wanted.matches_key
-        return in_whole_stream | (key_of(c.channel) == name) if matches_key else in_whole_stream
+        return in_whole_stream | (key_of(channel) == name) if matches_key else in_whole_stream
 
     def _matching(self, wanted: DeadLetterFilter) -> list[ColumnElement[bool]]:
         """Return the filter's conditions that can't use an index."""
