@@ -248,8 +248,12 @@ def test_the_conflicts_of_different_events_do_not_add_up(start_task, service, en
     assert inbox(engine) == {"applied": 7}
 
 
-def test_a_running_call_does_not_bury_a_refund_that_a_failover_has_lost(start_task, service, effects, redis_client):
-    start_task(on_give_up=refund, compensates=True, settings={"heartbeat_interval": 60.0})
+@pytest.mark.parametrize("on_success", [None, book])
+@pytest.mark.parametrize("ending", ["returns", "returns after the rewind", "gives up after the rewind"])
+def test_a_running_call_does_not_bury_a_refund_that_a_failover_has_lost(
+    ending, on_success, start_task, service, effects, redis_client, monkeypatch
+):
+    start_task(on_success=on_success, on_give_up=refund, compensates=True, settings={"heartbeat_interval": 60.0})
     add_entry(redis_client, "A", 1, sequence=1)
     wait_until(lambda: service.calls and group_is_done(redis_client))
     restore = back_up(effects.engine)
@@ -262,10 +266,20 @@ def test_a_running_call_does_not_bury_a_refund_that_a_failover_has_lost(start_ta
     restore()
     # A real failover takes longer than this.
     time.sleep(0.1)
+    if ending != "returns":
+        monkeypatch.setattr("zzol_relay.consumers.shard_reader._MAX_CALL_WAIT_SECONDS", 0.1)
+        add_entry(redis_client, "B", 5, sequence=1)
+        wait_until(lambda: service.of("B"))
+    if ending == "gives up after the rewind":
+        service.errors[3] = [GiveUp("the account is closed")] * 2
     service.gate.set()
     add_entry(redis_client, "A", 4, sequence=4)
     wait_until(lambda: 4 in service.of("A") and group_is_done(redis_client))
-    assert (effects.of("refund"), service.of("A")) == ([2], [1, 2, 3, 2, 3, 4])
+    if ending == "gives up after the rewind":
+        # That call had no effect, so it needs no repeat.
+        assert (effects.of("refund"), service.of("A")) == ([2, 3], [1, 2, 3, 2, 4])
+    else:
+        assert (effects.of("refund"), service.of("A")) == ([2], [1, 2, 3, 2, 3, 4])
 
 
 @pytest.mark.extended

@@ -129,9 +129,7 @@ class TaskExecution(CallExecution[Exception]):
             is_recorded = await self.inbox.record(parts)
         finally:
             for part in () if is_recorded else parts:
-                # A rewind repeats the earlier calls, so repeat this one after them.
-                if not self._stores.safeguards.is_suspect(part.batch.entries[0]):
-                    self._remember(part)
+                self._remember(part)
         return [part.result if is_recorded else postponed(part.batch) for part in parts]
 
     async def run_on_success(self, part: Part) -> LaneResult:
@@ -182,8 +180,10 @@ class TaskExecution(CallExecution[Exception]):
 
     async def _result_for(self, event: InboundEvent) -> Any:
         if self._unrecorded and id_of(event) in self._unrecorded:
-            _, value = self._unrecorded.pop(id_of(event))
-            return value
+            received, value = self._unrecorded.pop(id_of(event))
+            # A rewind repeats the earlier calls, so repeat this one after them. A replay has no generation.
+            if not (received.generation and self._stores.safeguards.is_suspect(received)):
+                return value
         return await self._function.call(event)
 
     def _remember(self, part: Part) -> None:
