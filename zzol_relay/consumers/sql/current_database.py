@@ -21,7 +21,8 @@ from zzol_relay.base.database.sqlalchemy_private import call_at_checkin
 from zzol_relay.base.errors import RelayError
 from zzol_relay.consumers.sql.driver import send_to_driver
 
-_SELECT_DATABASE = "SELECT DATABASE() AS current_name"
+_SELECT_DATABASE = "SELECT DATABASE() AS zzol_database"
+"""The label matches the ProxySQL rule that sends the relay's queries to the writer."""
 
 
 class CurrentDatabase:
