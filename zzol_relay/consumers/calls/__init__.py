@@ -18,6 +18,8 @@ same reason, a shard moves only when it has no calls in flight. Its process hand
    that one slow call doesn't stall them all.
 3. It stops again, and waits much longer. If a call still hasn't finished, it returns to step 2.
 
+After a failover, or without its database, a process gives up the lease even if a task's call is still hanging.
+
 **A replay never overlaps a live call in the same channel.** It runs in the process that reads the channel, where the
 two take turns. The replay also locks its dead letter so that it can't be discarded, and its lane in case the shard
 moves to another process. Each running replay therefore holds a connection.
