@@ -1,8 +1,10 @@
 """An event that carries a row has the values that the transaction commits."""
 
+import dataclasses
 import json
 from typing import ClassVar
 
+import msgspec
 import pytest
 import sqlmodel
 from pydantic import BaseModel
@@ -46,6 +48,20 @@ class Closed(BaseModel):
     watchers: list[int]
 
 
+@dataclasses.dataclass(slots=True)
+class Watchers:
+    ids: object
+
+
+class PublicWatchers(BaseModel):
+    ids: list[int]
+
+
+class Merged(BaseModel):
+    ticket: PublicTicket
+    watchers: PublicWatchers
+
+
 class Table(sqlmodel.SQLModel, registry=registry()):
     pass
 
@@ -62,7 +78,7 @@ def relay(sqlite_engine, make_relay):
     with Session(sqlite_engine) as session, session.begin():
         session.add_all([Ticket(id=1, assignee=Agent(id=1)), Agent(id=2)])
     relay = make_relay(sqlite_engine, start=False, mode="polling")
-    relay.declare("room", changed=PublicTicket, replaced=Replaced, closed=Closed)
+    relay.declare("room", changed=PublicTicket, replaced=Replaced, closed=Closed, merged=Merged)
     return relay
 
 
@@ -118,3 +134,11 @@ def test_an_iterator_beside_a_deleted_row_keeps_its_items(relay, sqlite_engine):
         session.delete(ticket := session.get(Ticket, 1))
         relay.record(session, "room:A", "closed", {"ticket": ticket, "watchers": (each for each in (1, 2))})
     assert stored(sqlite_engine) == [{"ticket": {"id": 1, "version": 1, "assignee_id": 1}, "watchers": [1, 2]}]
+
+
+@pytest.mark.parametrize("holder", [Watchers, msgspec.defstruct("Watchers", ["ids"])])
+def test_an_iterator_in_an_object_with_slots_keeps_its_items(holder, relay, sqlite_engine):
+    with Session(sqlite_engine) as session, session.begin():
+        session.delete(ticket := session.get(Ticket, 1))
+        relay.record(session, "room:A", "merged", {"ticket": ticket, "watchers": holder(each for each in (1, 2))})
+    assert stored(sqlite_engine)[0]["watchers"] == {"ids": [1, 2]}

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
+import msgspec
 from sqlalchemy.orm import Session, object_mapper
 
 from zzol_relay.base.database.connections.application.unread_rows import has_unread_rows, refuse_unread_rows
@@ -69,8 +70,12 @@ def _values_in(data: object) -> Iterator[Any]:
             waiting += value.values()
         elif isinstance(value, list | tuple | set | frozenset):
             waiting += value
-        elif (is_model(value) or dataclasses.is_dataclass(value)) and not _is_row(value):
-            waiting += getattr(value, "__dict__", {}).values()
+        elif isinstance(value, msgspec.Struct):
+            waiting += msgspec.structs.astuple(value)
+        elif is_model(value) and not _is_row(value):
+            waiting += vars(value).values()
+        elif dataclasses.is_dataclass(value) and not _is_row(value):
+            waiting += [getattr(value, field.name, None) for field in dataclasses.fields(value)]
 
 
 def _is_row(value: object) -> bool:
