@@ -39,6 +39,7 @@ from zzol_relay.consumers.scheduling.drain import ShardDrain
 from zzol_relay.consumers.shard_reader import ShardReader
 from zzol_relay.consumers.tasks import execution as task_execution
 from zzol_relay.consumers.tasks import runner
+from zzol_relay.consumers.tasks.callbacks import Callbacks
 from zzol_relay.consumers.webhooks import execution
 from zzol_relay.telemetry import LoopFailed
 
@@ -144,6 +145,29 @@ def test_a_stop_records_the_running_calls_and_starts_no_more(on_success, start_t
     wait_until(lambda: group_is_done(redis_client))
     assert [service.of(channel) for channel in "ABCD"] == [[1, 2]] * 4
     assert effects.count() == (8 if on_success else 0)
+
+
+def test_a_stop_records_a_call_whose_lane_is_locked_for_a_moment(
+    start_task, service, effects, redis_client, monkeypatch
+):
+    """Events without a key share their lanes, so their callbacks often meet each other's locks."""
+    attempts = spy(monkeypatch, Callbacks, "_after_commit")
+    service.slow = {2}
+    add_numbers(redis_client, "A", [1, 2])
+    relay = start_task(on_success=book)
+    service.wait_for(2)
+    (running,) = process_of(relay).consumers.runners
+    stopping = threading.Thread(target=relay.stop)
+    with effects.engine.begin() as other:
+        other.exec_driver_sql(
+            "SELECT 1 FROM zzol_inbox_checkpoint WHERE consumer = 'billing' AND channel = 'orders:A' FOR UPDATE"
+        )
+        stopping.start()
+        wait_until(lambda: running._stopping)
+        service.gate.set()
+        wait_until(lambda: len(attempts) >= 2)
+    stopping.join(MAX_WAIT)
+    assert (service.of("A"), effects.of("A")) == ([1, 2], [10, 20])
 
 
 def test_a_call_that_outlasts_the_stop_is_repeated(start_task, service, effects, redis_client, caplog, monkeypatch):

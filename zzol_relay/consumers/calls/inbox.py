@@ -42,6 +42,8 @@ class Part:
     """Why an entry can't be delivered."""
     value: Any = None
     """What a task's function has returned."""
+    is_value_remembered: bool = False
+    """Whether an earlier attempt made the call, but couldn't record it."""
 
     @property
     def batch(self) -> LaneBatch:

@@ -25,10 +25,17 @@ from zzol_relay.consumers.execution import Execution
 from zzol_relay.consumers.monitoring.handler_span import HandlerSpan, SpanOf
 from zzol_relay.consumers.scheduling.batching import TakenBatch
 from zzol_relay.consumers.scheduling.crash_isolation import CrashIsolation
-from zzol_relay.consumers.scheduling.lane_batches import LaneBatch, LaneResult
+from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
 from zzol_relay.consumers.sql.dead_letter_queue import Replay
 from zzol_relay.consumers.transactions.plan import id_of
 from zzol_relay.consumers.transactions.stores import ConsumerStores
+
+_HELD_RETRY_DELAYS = tuple(0.005 * 2**number for number in range(9))
+"""Callbacks of events without a key often find their shared lane locked by another.
+
+Retry for about 2.5 seconds before releasing the lane, because a stop or a handover would then repeat the call. Do so
+only once for each call, or a lane that stays locked would hold up the others.
+"""
 
 _Outcome = asyncio.Future[LaneResult | None]
 """A part's result, or None if the transaction that took it has ended before its turn."""
@@ -62,18 +69,27 @@ class Callbacks(Execution):
 
     async def commit(self, part: Part) -> LaneResult:
         """Record a successful call together with the callback's changes, or else handle the failure."""
-        result = None
         with self._passing(part.events[0], part.value):
-            while result is None:
-                outcome: _Outcome = asyncio.get_running_loop().create_future()
-                self._waiting[outcome] = part
-                try:
-                    async with self._slots:
-                        if outcome in self._waiting:
-                            await self._commit_together(self._take_group(outcome))
-                finally:
-                    self._waiting.pop(outcome, None)
-                result = await outcome
+            result = await self._try_commit(part)
+            for delay in () if part.is_value_remembered else _HELD_RETRY_DELAYS:
+                if result.failure_kind is not FailureKind.HELD:
+                    break
+                await asyncio.sleep(delay)
+                result = await self._try_commit(part)
+        return result
+
+    async def _try_commit(self, part: Part) -> LaneResult:
+        result = None
+        while result is None:
+            outcome: _Outcome = asyncio.get_running_loop().create_future()
+            self._waiting[outcome] = part
+            try:
+                async with self._slots:
+                    if outcome in self._waiting:
+                        await self._commit_together(self._take_group(outcome))
+            finally:
+                self._waiting.pop(outcome, None)
+            result = await outcome
         return result
 
     def _take_group(self, first: _Outcome) -> dict[_Outcome, Part]:

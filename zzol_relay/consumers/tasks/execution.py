@@ -112,6 +112,7 @@ class TaskExecution(CallExecution[Exception]):
 
         Pass the error to ``after_failure``. If there is none, the part must go to ``record`` or ``run_on_success``.
         """
+        part.is_value_remembered = id_of(part.events[0]) in self._unrecorded
         try:
             part.value = await self._result_for(part.events[0])
         except Exception as error:
