@@ -53,6 +53,14 @@ class Watchers:
     ids: object
 
 
+@dataclasses.dataclass
+class UndeclaredWatchers:
+    given: dataclasses.InitVar[object]
+
+    def __post_init__(self, given):
+        self.ids = given
+
+
 class PublicWatchers(BaseModel):
     ids: list[int]
 
@@ -136,8 +144,8 @@ def test_an_iterator_beside_a_deleted_row_keeps_its_items(relay, sqlite_engine):
     assert stored(sqlite_engine) == [{"ticket": {"id": 1, "version": 1, "assignee_id": 1}, "watchers": [1, 2]}]
 
 
-@pytest.mark.parametrize("holder", [Watchers, msgspec.defstruct("Watchers", ["ids"])])
-def test_an_iterator_in_an_object_with_slots_keeps_its_items(holder, relay, sqlite_engine):
+@pytest.mark.parametrize("holder", [Watchers, UndeclaredWatchers, msgspec.defstruct("Watchers", ["ids"])])
+def test_an_iterator_in_a_dataclass_or_struct_keeps_its_items(holder, relay, sqlite_engine):
     with Session(sqlite_engine) as session, session.begin():
         session.delete(ticket := session.get(Ticket, 1))
         relay.record(session, "room:A", "merged", {"ticket": ticket, "watchers": holder(each for each in (1, 2))})

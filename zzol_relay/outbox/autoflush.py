@@ -76,6 +76,7 @@ def _values_in(data: object) -> Iterator[Any]:
             waiting += vars(value).values()
         elif dataclasses.is_dataclass(value) and not _is_row(value):
             waiting += [getattr(value, field.name, None) for field in dataclasses.fields(value)]
+            waiting += getattr(value, "__dict__", {}).values()
 
 
 def _is_row(value: object) -> bool:
