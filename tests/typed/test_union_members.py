@@ -32,6 +32,7 @@ class Note(BaseModel):
 
 Color = enum.StrEnum("Color", ["red"])
 Level = enum.IntEnum("Level", ["low"])
+Size = enum.Enum("Size", {"small": "s"})
 HIDDEN_TAGS = [create_model(name, kind=(Literal[name], Field(name, exclude=True))) for name in ("A", "B")]
 
 
@@ -43,10 +44,10 @@ HIDDEN_TAGS = [create_model(name, kind=(Literal[name], Field(name, exclude=True)
         (HIDDEN_TAGS[0] | HIDDEN_TAGS[1], HIDDEN_TAGS[1](), "B.*A"),
         (Note | dict[str, str], {"text": "a"}, "dict.*Note"),
         (str | date, date(2026, 1, 2), "date.*str"),
-        (str | Color, Color.red, "Color.*str"),
+        (Size | str, Size.small, "Size.*str"),
         (list[int] | set[int], {1}, "set.*list"),
         (dict[str | date, int], {date(2026, 1, 2): 1}, "date.*str"),
-        (int | Level, Level.low, "Level.*int"),
+        (dict[Level | str, int], {Level.low: 1}, "Level.*str"),
         (dict[int | str, int], {1: 1}, "int.*str"),
         (dict[int | str, int], {1: 1, "1": 2}, "int.*str"),
         (dict[str | None, int], {None: 1}, "NoneType.*str"),
@@ -73,6 +74,8 @@ MIXED = [Note(text="a"), Deposit(amount=1)]
     ("annotation", "value", "expected"),
     [
         (Color | str, "red", "red"),
+        (Color | str, Color.red, "red"),
+        (int | Level, Level.low, 1),
         (Sequence[int] | str, (1,), [1]),
         (dict[str, int] | date, defaultdict(int), {}),
         (Decimal | float, 0, 0),
@@ -104,5 +107,5 @@ def test_an_int_may_be_the_default_of_a_union_without_int():
 
 
 def test_a_model_that_uses_enum_values_may_have_a_member_as_its_default():
-    model = create_model("Entry", __config__={"use_enum_values": True}, value=(Level | int, Level.low))
-    assert sent(model, model()) == {"value": 1}
+    model = create_model("Entry", __config__={"use_enum_values": True}, value=(Size | str, Size.small))
+    assert sent(model, model()) == {"value": "s"}

@@ -77,8 +77,8 @@ def changed_class(shape: Shape, written: Any, read: Any) -> str | None:
     # The keys 1 and "1" become one key, so a class is lost although none is gained.
     string_keys = [(field, cls) for field, cls in after if cls is str and field.startswith(_KEY_OF)]
     for (field, lost), (other_field, gained) in itertools.product(before - after, [*(after - before), *string_keys]):
-        # A defaultdict may come back as a dict, and a str as a StrEnum member, which is still that string.
-        is_related = issubclass(gained, lost) or (issubclass(lost, gained) and not issubclass(lost, Enum))
+        # A defaultdict may come back as a dict, and a StrEnum member as its string or the reverse. They're equal.
+        is_related = issubclass(gained, lost) or issubclass(lost, gained)
         is_same_number = {lost, gained} in ({int, float}, {int, Decimal})
         if field == other_field and (own_record(lost) or not (is_related or is_same_number)):
             return f"{field} is {lost.__name__}, but a consumer would read it as {gained.__name__}"
