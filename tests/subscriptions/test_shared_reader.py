@@ -40,7 +40,9 @@ def on_demand(subscription, heard):
 
 
 def blocked(client: Any) -> list[str]:
-    return [each["id"] for each in client.client_list() if "b" in each["flags"]]
+    """Return the blocked connections that are newer than this client's. An earlier test's read may still be ending."""
+    own = client.client_id()
+    return [each["id"] for each in client.client_list() if "b" in each["flags"] and int(each["id"]) > own]
 
 
 async def test_only_open_shards_are_read(no_regular_checks, redis_client, on_demand, heard):
@@ -186,6 +188,7 @@ async def test_a_broken_shard_does_not_stop_the_others(monkeypatch, redis_client
 async def test_all_streams_of_a_relay_share_one_connection(sqlite_engine, make_relay, redis_client):
     relay = make_relay(sqlite_engine, [Stream(name="room", shards=20), Stream(name="chat")], start=False)
     streams: list[str] = []
+    assert blocked(redis_client) == []
     async with relay:
         for name in ("room", "chat"):
             await relay.subscribe(name, lambda stream, entries: streams.append(stream)).start()
