@@ -107,7 +107,8 @@ def test_a_stage_whose_rooms_are_still_joining_fails():
 
 @pytest.mark.parametrize("shape", [20, "1s:4 20s:4"])
 @pytest.mark.parametrize(("requests", "cpu", "passed"), [(20, 0.9, False), (20, 0.1, True), (40, 0.9, True)])
-def test_a_shortfall_fails_only_if_the_load_generator_caused_it(shape, requests, cpu, passed):
+def test_a_shortfall_fails_only_if_the_load_generator_caused_it(shape, requests, cpu, passed, monkeypatch):
+    monkeypatch.undo()
     result = result_of(shape, requests=requests, cpu=cpu)
     assert result.passed == passed
     assert ("the load generator could not keep up" in result.headline) != passed
