@@ -1,6 +1,7 @@
 """Every replay, retry and discard has a stored outcome, and leaves a running attempt alone."""
 
 import threading
+import uuid
 from contextlib import closing
 from typing import Any
 
@@ -20,6 +21,7 @@ from tests.support.retry_rows import add_retry
 from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import DeadLetterFilter, RejectedError, RetryLater
 from zzol_relay.app.internals import process_of
+from zzol_relay.base.database.failed_attempts import FailedAttempts
 from zzol_relay.dead_letters.sql.job_results import JobResults
 from zzol_relay.dead_letters.sql.jobs import JobStore
 from zzol_relay.dead_letters.sql.pending_replays import PendingReplayStore
@@ -220,6 +222,16 @@ def test_every_selected_letter_is_accounted_for(producer, engine):
     assert [item.explanation for item in replay.results.items(replay.job, None, limit=9) if item.letter_id == 3] == [
         "by bob"
     ]
+
+
+def test_marking_retries_together_ends_only_the_requests_for_earlier_attempts(producer, engine, database):
+    for number in (1, 2):
+        add_retry(database, number, "KeyError: 1")
+    producer.retries.retry(ALL)
+    execute(engine, "UPDATE zzol_relay_failure SET last_at = UTC_TIMESTAMP(6) WHERE channel = 'orders:o2'")
+    assert len(FailedAttempts(database).mark_running("billing", [uuid.UUID(int=1), uuid.UUID(int=2)], 30)) == 2
+    assert column(engine, "SELECT outcome FROM zzol_relay_job_item WHERE waits_for IS NULL") == ["unknown"]
+    assert LastJob(producer).totals() == {"waiting": 1, "unknown": 1}
 
 
 def test_an_attempt_of_release_1_11_has_an_unknown_outcome(producer, engine, database):

@@ -39,7 +39,7 @@ def states(database):
 @pytest.mark.parametrize("outcome", ["applied", "rejected", "discarded"])
 def test_a_finished_retry_is_not_retrying_and_holds_up_nothing(database, outcome):
     attempt = FailedAttempt(FIRST.event_id.bytes, "key", FIRST.channel, 1, "paid", ErrorReport("KeyError: 1"), 60)
-    FailedAttempts(database).record("billing", attempt)
+    FailedAttempts(database).record("billing", [attempt])
     assert states(database) == ["RETRYING", "WAITING"]
     store_outcome(database, outcome)
     assert states(database) == [outcome.upper()]

@@ -18,4 +18,4 @@ def add_retry(database: Database, number: int, error: str) -> None:
         error=ErrorReport(text=error, location="", traceback=""),
         retry_in=600,
     )
-    FailedAttempts(database).record("billing", attempt)
+    FailedAttempts(database).record("billing", [attempt])

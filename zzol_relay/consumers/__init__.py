@@ -31,6 +31,7 @@ Supporting modules:
 - ``data_loss``: recovers after the database or Redis has lost data. On a first reading, skip this package, the calls to
   ``safeguards``, and anything that mentions a shard's generation.
 - ``group_creation``: creates a missing consumer group.
+- ``combiner``: lets concurrent failures and retries share their transactions.
 - ``restarts``: restarts a loop that has failed.
 - ``monitoring``: timings, spans and warnings.
 - ``tasks`` and ``webhooks``: consumers that call a function or a URL outside any transaction. They share ``calls``.

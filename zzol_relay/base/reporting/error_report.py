@@ -27,6 +27,7 @@ MAX_ERROR = 500
 MAX_LOCATION = 200
 MAX_TRACEBACK = 2000
 
+_SITE_PACKAGES = sysconfig.get_path("purelib")
 _MAX_FRAMES = 8
 _MAX_CAUSES = 10
 _MIN_REDACTED_CHARS = 3
@@ -116,7 +117,7 @@ def _first_member(error: BaseException) -> BaseException:
 
 
 def _application_frames(frames: traceback.StackSummary, package: str) -> list[traceback.FrameSummary]:
-    installed = (f"{sysconfig.get_path('purelib')}/{package}/", f"{sysconfig.get_path('purelib')}/{package}.py")
+    installed = (f"{_SITE_PACKAGES}/{package}/", f"{_SITE_PACKAGES}/{package}.py")
     return [each for each in frames if not _is_library(each.filename) or each.filename.startswith(installed)]
 
 

@@ -128,7 +128,7 @@ class FailurePolicy:
         is_non_retryable = is_permanent or is_no_event or isinstance(error, OutOfOrderError | PartlyCommittedError)
         is_asked = isinstance(error, GiveUp)
         if is_non_retryable or is_asked or is_last_attempt(received.deliveries, self._settings.max_attempts):
-            await self._recorder.record(received, error, None)
+            await self._recorder.record(received, report, None)
             # ``on_give_up`` is for events that have used up their attempts. The others need an operator.
             result = await (
                 self._dead_letter(batch, text) if is_non_retryable else self._give_up(batch, text, is_asked)
@@ -153,7 +153,7 @@ class FailurePolicy:
         base = self._settings.retry_delay
         cap = self._settings.retry_delay_max
         delay = max(min_delay, backoff(received.deliveries, self._random.random(), base=base, cap=cap))
-        if not await self._recorder.record(received, error, delay):
+        if not await self._recorder.record(received, report, delay):
             # An operator has discarded the event. dead_letter() will see that in the inbox and just finish the entry.
             return await self._dead_letter(batch, text)
         _log.warning(

@@ -18,6 +18,7 @@ from zzol_relay.base.database.failed_attempts import (
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting.error_report import MAX_ERROR, ErrorReport, redacted_reason, report_error, safe_str
 from zzol_relay.base.retry_policy import RetryLater
+from zzol_relay.consumers.combiner import Combiner
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.failures.stops import stops_if_interrupted
 from zzol_relay.consumers.failures.transient_errors import is_unavailable
@@ -36,13 +37,21 @@ class FailureRecorder:
         self._consumer = consumer
         self._stores = stores
         self._threads = ThreadPool("failures", threads)
+        self._attempts: Combiner[FailedAttempt, bool] = Combiner(
+            lambda attempts: self._threads.run(stores.failures.record, consumer.name, attempts), threads
+        )
 
     async def record(
-        self, received: Received, error: Exception, retry_in: float | None, *, is_backend_outage: bool = False
+        self,
+        received: Received,
+        error: Exception | ErrorReport,
+        retry_in: float | None,
+        *,
+        is_backend_outage: bool = False,
     ) -> bool:
         """Record a failed attempt. Returns False if an operator has discarded the event."""
         try:
-            report = self.report(received, error)
+            report = error if isinstance(error, ErrorReport) else self.report(received, error)
             if is_backend_outage:
                 # The discard operation looks for this suffix, so append it after redacting and truncating the text.
                 text = report.text[: MAX_ERROR - len(BACKEND_OUTAGE)] + BACKEND_OUTAGE
@@ -126,7 +135,7 @@ class FailureRecorder:
         attempt = self._attempt(received, report, retry_in)
         if attempt is None:
             return True
-        return await self._threads.run(self._stores.failures.record, self._consumer.name, attempt)
+        return await self._attempts.run(attempt)
 
     def _attempt(self, received: Received, report: ErrorReport, retry_in: float | None) -> FailedAttempt | None:
         event = decode_or_none(self._consumer, received)

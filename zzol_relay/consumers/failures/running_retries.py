@@ -11,8 +11,8 @@ import contextlib
 import time
 import uuid
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Iterable
-from typing import Any
+from collections.abc import AsyncIterator, Awaitable, Iterable, Sequence
+from typing import TypeVar
 
 from sqlalchemy import Connection
 
@@ -21,10 +21,13 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.failed_attempts import FailedAttempts
 from zzol_relay.base.database.job_items import OF_INBOX_OUTCOME, Outcome, end_waits, next_retry
 from zzol_relay.base.log import get_logger
+from zzol_relay.consumers.combiner import Combiner
 from zzol_relay.consumers.scheduling.lane_batches import LaneBatch
 from zzol_relay.consumers.sql.inbox import LaneProgress
 
 _log = get_logger("zzol_relay.consumer")
+
+T = TypeVar("T")
 
 _LEASE_SECONDS = 30.0
 _RENEW_SECONDS = 5.0
@@ -41,6 +44,8 @@ class RunningRetries:
         self._marked: dict[uuid.UUID, int] = {}
         """The row ID of each marked event."""
         self._renewed_at = 0.0
+        self._marks = Combiner(self._mark)
+        self._unmarks = Combiner(self._unmark)
 
     @contextlib.asynccontextmanager
     async def marking(self, batches: Iterable[LaneBatch]) -> AsyncIterator[None]:
@@ -48,7 +53,7 @@ class RunningRetries:
         event_ids = _possible_retries(batches)
         marked: dict[uuid.UUID, int] = {}
         if event_ids:
-            marked = await self._try(self._failures.mark_running, self._consumer, event_ids, _LEASE_SECONDS) or {}
+            marked = await self._try(self._marks.run(event_ids)) or {}
         self._marked.update(marked)
         try:
             yield
@@ -56,12 +61,12 @@ class RunningRetries:
             for event_id in marked:
                 self._marked.pop(event_id, None)
         if marked:
-            await self._try(self._failures.change_marks, list(marked.values()), None)
+            await self._try(self._unmarks.run(list(marked.values())))
 
     async def renew(self) -> None:
         if self._marked and time.monotonic() - self._renewed_at >= _RENEW_SECONDS:
             self._renewed_at = time.monotonic()
-            await self._try(self._failures.change_marks, list(self._marked.values()), _LEASE_SECONDS)
+            await self._try(self._thread.run(self._failures.change_marks, list(self._marked.values()), _LEASE_SECONDS))
 
     def store_outcomes(self, connection: Connection, lanes: Iterable[LaneProgress], declined: bool = False) -> None:
         """Pass the new inbox outcomes of marked events on to the jobs that wait for them, in the same transaction."""
@@ -76,9 +81,18 @@ class RunningRetries:
         for outcome, names in attempts.items():
             end_waits(connection, self._tables, names, outcome)
 
-    async def _try(self, work: Callable[..., Any], *arguments: Any) -> Any:
+    async def _mark(self, groups: Sequence[list[uuid.UUID]]) -> list[dict[uuid.UUID, int]]:
+        event_ids = {event_id for group in groups for event_id in group}
+        marked = await self._thread.run(self._failures.mark_running, self._consumer, event_ids, _LEASE_SECONDS)
+        return [{event_id: marked[event_id] for event_id in group if event_id in marked} for group in groups]
+
+    async def _unmark(self, groups: Sequence[list[int]]) -> list[None]:
+        await self._thread.run(self._failures.change_marks, [row_id for group in groups for row_id in group], None)
+        return [None] * len(groups)
+
+    async def _try(self, work: Awaitable[T]) -> T | None:
         try:
-            return await self._thread.run(work, *arguments)
+            return await work
         except Exception as error:
             _log.info(
                 "could not update the mark on a running retry; the consumer continues",

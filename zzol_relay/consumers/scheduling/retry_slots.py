@@ -27,19 +27,25 @@ class RetrySlots(Generic[L]):
     def __init__(self, workers: int) -> None:
         self._max_slots = max(1, workers - 1)
         self._max_slow_slots = max(1, workers // 2)
-        self._taken: dict[str, RetryKind] = {}
+        self._taken: set[str] = set()
+        self._slow: set[str] = set()
         self._parked: dict[RetryKind, deque[tuple[int, L]]] = {retry: deque() for retry in RetryKind}
         self._order = itertools.count()
 
     def take(self, name: str, retry: RetryKind) -> bool:
         """Try to acquire a slot, and return whether the lane now has one. The slot is held until ``free`` is called."""
         if name not in self._taken and self._has_capacity(retry):
-            self._taken[name] = retry
+            self._taken.add(name)
+            if retry is RetryKind.SLOW:
+                self._slow.add(name)
         return name in self._taken
 
     def free(self, name: str) -> bool:
         """Release the lane's slot. Return False if it had none."""
-        return self._taken.pop(name, None) is not None
+        had_slot = name in self._taken
+        self._taken.discard(name)
+        self._slow.discard(name)
+        return had_slot
 
     def park(self, lane: L, retry: RetryKind) -> None:
         self._parked[retry].append((next(self._order), lane))
@@ -57,7 +63,6 @@ class RetrySlots(Generic[L]):
         return lane, retry
 
     def _has_capacity(self, retry: RetryKind) -> bool:
-        slow = sum(each is RetryKind.SLOW for each in self._taken.values())
-        if retry is RetryKind.SLOW and slow >= self._max_slow_slots:
+        if retry is RetryKind.SLOW and len(self._slow) >= self._max_slow_slots:
             return False
         return len(self._taken) < self._max_slots

@@ -20,6 +20,7 @@ from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.retry_policy import RetryLater
 from zzol_relay.consumers.calls.execution import CallExecution, postponed, unrecorded
 from zzol_relay.consumers.calls.inbox import Part
+from zzol_relay.consumers.combiner import Combiner
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.failures.transient_errors import is_unavailable
 from zzol_relay.consumers.failures.unfinished_calls import MAX_UNFINISHED_CALLS
@@ -66,6 +67,8 @@ class TaskExecution(CallExecution[Exception]):
         self._unrecorded: dict[uuid.UUID, tuple[Received, Any]] = {}
         """The results of the calls that have succeeded but could not be recorded."""
         self._prune_at = _MIN_PRUNED_RESULTS
+        self._checks = Combiner(self.inbox.check)
+        self._records = Combiner(self.record)
 
     def start(self) -> None:
         super().start()
@@ -93,7 +96,8 @@ class TaskExecution(CallExecution[Exception]):
             return [self.busy_lanes.hold(batches[0])]
         try:
             with self.busy_lanes.live([batch.lane for batch in batches]):
-                results = [await self._deliver(part) for part in await self.inbox.check(batches)]
+                parts = [await self._checks.run(batches[0])] if len(batches) == 1 else await self.inbox.check(batches)
+                results = [await self._deliver(part) for part in parts]
         except LaneHeldError:
             results = [LaneResult(batch, FailureKind.HELD, alone=batch.alone) for batch in batches]
         except Exception as error:
@@ -171,8 +175,7 @@ class TaskExecution(CallExecution[Exception]):
                 return await self.after_failure(part, error)
             if self.on_success is not None:
                 return await self.run_on_success(part)
-        (result,) = await self.record([part])
-        return result
+        return await self._records.run(part)
 
     def _give_token_back(self, batch: LaneBatch) -> None:
         """Keep channels that are blocked, or that wait for a replay, from using up the rate."""

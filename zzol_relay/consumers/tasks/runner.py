@@ -5,6 +5,7 @@ the number of transactions therefore depends on time, not on the number of event
 
 Only plain first deliveries are checked ahead. Retries, redeliveries and anything unusual go through
 ``ConsumerRunner._handle`` and ``TaskExecution.run``, which count the delivery and check the inbox once a slot is free.
+Those that reach the same step together share its transaction (see ``combiner``).
 """
 
 from __future__ import annotations
