@@ -20,7 +20,8 @@ COMMITS = (
 )  # fmt: skip
 """The releases after 0.1, oldest first. Release 0.1 and ``676a3a6`` have tests of their own."""
 RELEASE_1_11 = "7d525ab"
-PREVIOUS = COMMITS[-1]
+PREVIOUS = "27e69f4"
+"""The release before this code's version. A release that has just been pinned would only be compared with itself."""
 COMPATIBLE = (PREVIOUS,)
 """The releases that may run beside this code."""
 NEWER_DEPENDENCIES = Path(sys.prefix) / "for-releases"

@@ -74,8 +74,8 @@ def test_everything_is_read_and_finished_beside_a_recent_release(versions, engin
         ("mysql", OLDEST),
         *(
             pytest.param("mariadb", each, marks=pytest.mark.release)
-            for each in COMMITS
-            if each not in (OLDEST, *COMPATIBLE)
+            for each in COMMITS[: COMMITS.index(COMPATIBLE[0])]
+            if each != OLDEST
         ),
     ],
     indirect=True,
