@@ -269,7 +269,7 @@ def test_a_channel_has_one_checkpoint_whatever_the_character_set(
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-async def test_a_timeout_before_the_first_statement_on_a_kept_connection_uses_an_attempt(
+async def test_a_timeout_before_the_first_statement_on_a_kept_aiomysql_connection_uses_an_attempt(
     engine, make_relay, redis_client, monkeypatch
 ):
     monkeypatch.setattr("zzol_relay.consumers.sql.lone_event._MAX_CLOCK_ERROR_SECONDS", 600)
