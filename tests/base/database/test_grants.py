@@ -351,6 +351,7 @@ def test_the_documented_privileges_fit_an_operator(make_user, engine, producer, 
         assert visitor.post("/scheduled/cancel", {"id": str(timer.event_id)}).status == 303
         for page in ("/", "/dead-letters", "/consumer-dead-letters", "/audit", f"/events/{events[3].event_id}"):
             assert visitor.get(page).status == 200, page
+        assert visitor.get(f"/audit?event={events[0].event_id}").status == 200
         assert visitor.get("/websockets").status == 200
         assert visitor.post("/blocks/add", {"user": "eve", "duration": "1 day"}).status == 303
         assert visitor.get("/blocks").status == 200
