@@ -74,7 +74,8 @@ condition is waived if Redis also lost data.
 resharding.
 
 ``sending forgotten`` takes two faults. Redis must have lost the event's first entry. The outbox row must also look
-unpublished, either because a setback reverted it or because the publisher was killed before updating it.
+unpublished, either because a setback reverted it or because the publisher was killed before updating it. If the
+loss is a deploy, it is enough that a live poller's claim expired between the two entries.
 
 ``older than the subscription`` arises because each Redis server has its own subscription during a move. The old
 subscription can't see the resent event, and the new one skips events that were first sent before it started. The old

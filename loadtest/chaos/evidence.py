@@ -9,7 +9,7 @@ import re
 import uuid
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from datetime import UTC
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import cast
 
@@ -30,6 +30,7 @@ __all__ = [
     "entries_in",
     "find_in_logs",
     "read_entries",
+    "read_expired_claims",
     "read_handled",
     "read_listed",
     "read_outbox",
@@ -38,6 +39,7 @@ __all__ = [
 
 _PAGE = 5_000
 _SCHEDULED = re.compile(r"scheduled \S+ (\S+) due from ([\d.]+) to ([\d.]+)")
+_EXPIRED_CLAIM = re.compile(r"^(\S+) WARNING \S+ requeued events that were claimed by a poller", re.MULTILINE)
 
 
 def collect(engine: Engine, redis_url: str, directory: Path) -> Evidence:
@@ -76,6 +78,7 @@ def collect(engine: Engine, redis_url: str, directory: Path) -> Evidence:
         states=read_states(directory),
         clients=_clients(directory / RECEIVED),
         taps=_sent(directory / TAPPED),
+        expired_claims=read_expired_claims(directory),
     )
 
 
@@ -126,6 +129,12 @@ def find_in_logs(directory: Path, event_id: str, max_lines: int = 8) -> list[str
         for line in file.read_text(errors="replace").splitlines()
         if event_id in line
     ][:max_lines]
+
+
+def read_expired_claims(directory: Path) -> list[float]:
+    """Return the times at which the processes logged that they had requeued a poller's expired claims."""
+    logs = (log.read_text(errors="replace") for log in directory.glob("*.log"))
+    return sorted(datetime.fromisoformat(at).timestamp() for log in logs for at in _EXPIRED_CLAIM.findall(log))
 
 
 def read_rows(connection: Connection) -> dict[str, Row]:

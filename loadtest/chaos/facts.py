@@ -279,6 +279,7 @@ class Evidence:
     - ``copies``: for each ``lossy`` period that restored a Redis backup, when the backup was made.
     - ``moved``: when the move to another Redis finished.
     - ``kills``: the periods in which processes were killed.
+    - ``expired_claims``: the times at which a worker requeued rows that a poller had claimed but never marked.
     - ``setbacks``: the failovers and restores in which the database lost commits.
     - ``reshards``: the resharding operations.
     """
@@ -317,6 +318,7 @@ class Evidence:
     copies: Mapping[Period, Period] = dataclasses.field(default_factory=dict)
     first_posted: Mapping[str, float] = dataclasses.field(default_factory=dict)
     kills: Sequence[Period] = ()
+    expired_claims: Sequence[float] = ()
     deploys: Sequence[Period] = ()
     redis_of: Mapping[tuple[str, str], str] = dataclasses.field(default_factory=dict)
     heard_at: Mapping[tuple[str, str], float] = dataclasses.field(default_factory=dict)

@@ -191,7 +191,8 @@ class History:
         """Return whether this entry may replace a lost entry that the database had no record of.
 
         That happens if a setback reverted the row to unpublished, or the publisher was killed before it marked the row
-        as published. ``former_entry_id`` identifies the lost entry, and is empty if unknown.
+        as published. In a deploy, it also happens if a live poller failed to mark the row before its claim expired.
+        ``former_entry_id`` identifies the lost entry, and is empty if unknown.
         """
         evidence = self.evidence
         sent_again = time_of(entry_id)
@@ -200,8 +201,13 @@ class History:
         unknown_since = [one.since for one in setbacks if event_id in one.unsent]
         row = evidence.rows.get(event_id)
         is_first_marked = row is not None and entry_id == (row.first_entry_id or row.entry_id)
-        if row is not None and is_first_marked and during(evidence.kills, max(row.created, first_sent), sent_again):
-            unknown_since.append(row.created)
+        if row is not None and is_first_marked:
+            unmarked_since = max(row.created, first_sent)
+            has_claim_expired = any(unmarked_since <= at <= sent_again for at in evidence.expired_claims)
+            if has_claim_expired and during(evidence.deploys, unmarked_since, sent_again):
+                return True
+            if during(evidence.kills, unmarked_since, sent_again):
+                unknown_since.append(row.created)
         losses = evidence.losses_of(former_entry_id, sent_again) if former_entry_id else evidence.lossy
         return any(during(losses, since, sent_again) for since in unknown_since)
 

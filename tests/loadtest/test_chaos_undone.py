@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from loadtest.chaos.evidence import read_expired_claims
 from loadtest.chaos.facts import Client, Direct, Entry, Got, Handled, Listed, Row, Setback, Span
 from loadtest.chaos.history import History, Version
 from loadtest.chaos.plan import MISTAKES, SETBACKS, Plan, schedule
@@ -107,6 +108,29 @@ def test_or_if_its_sender_was_killed_before_it_marked_the_row(kills, lossy, firs
     before_the_loss = Span(0.0, 0, [Got("a", 1, "1000-0"), Got("b", 2, "6050-0")])
     ann = Client("ann", "room:A", False, [before_the_loss, span("bc", began=8.5, after=1)], subscribed=True)
     findings = found(setbacks=[], rows=rows, kills=kills, lossy=lossy, clients=[ann])
+    assert ("ordinary_client duplicated b" not in findings) == is_excused
+
+
+@pytest.mark.parametrize(
+    ("expired", "deploys", "first_entry_id", "is_excused"),
+    [
+        pytest.param("06.500", [(7.0, 7.5)], "", True, id="unmarked in a move"),
+        pytest.param("", [(7.0, 7.5)], "", False, id="no claim expired"),
+        pytest.param("06.000", [(7.0, 7.5)], "", False, id="it expired before the first entry"),
+        pytest.param("59.000", [(7.0, 7.5)], "", False, id="it expired after the second entry"),
+        pytest.param("06.500", [], "", False, id="the loss was no move"),
+        pytest.param("06.500", [(5.0, 5.5)], "", False, id="the move came before the first entry"),
+        pytest.param("06.500", [(7.0, 7.5)], "6050-0", False, id="the first entry was marked"),
+    ],
+)
+def test_or_if_a_claim_expired_and_the_deployment_moved(tmp_path, expired, deploys, first_entry_id, is_excused):
+    message = "WARNING zzol_relay.upkeep: requeued events that were claimed by a poller that died or hung rows=1"
+    (tmp_path / "worker-0.log").write_text(f"1970-01-01T00:00:{expired}+00:00 {message}\n" if expired else "")
+    rows = ROWS | {"b": dataclasses.replace(ROWS["b"], first_entry_id=first_entry_id)}
+    before_the_move = Span(0.0, 0, [Got("a", 1, "1000-0"), Got("b", 2, "6050-0")])
+    ann = Client("ann", "room:A", False, [before_the_move, span("bc", began=8.5, after=1)], subscribed=True)
+    faults = {"expired_claims": read_expired_claims(tmp_path), "deploys": deploys, "lossy": [(7.0, 7.5)]}
+    findings = found(setbacks=[], rows=rows, clients=[ann], **faults)
     assert ("ordinary_client duplicated b" not in findings) == is_excused
 
 
