@@ -9,7 +9,9 @@ from tests.support.outbox import column
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter
 from zzol_relay.base.database.failed_attempts import FailedAttempts
+from zzol_relay.consumers.calls.inbox import CallInbox
 from zzol_relay.consumers.combiner import Combiner
+from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
 
 pytestmark = pytest.mark.locks_and_plans
 
@@ -59,7 +61,21 @@ async def test_a_canceled_caller_leaves_the_others_their_results(canceled):
     assert await asyncio.gather(callers[3 - canceled], callers[3]) == [60 // (4 - canceled), 15]
 
 
+def group_sizes(monkeypatch, owner, name):
+    sizes = []
+    method = getattr(owner, name)
+
+    def spy(self, items):
+        sizes.append(len(items))
+        return method(self, items)
+
+    monkeypatch.setattr(owner, name, spy)
+    return sizes
+
+
 def test_a_backlog_of_retries_shares_transactions(start_task, engine, redis_client, monkeypatch):
+    recorded = group_sizes(monkeypatch, CallInbox, "record")
+    in_watermark = group_sizes(monkeypatch, ConsumerSafeguards, "committed")
     sizes = {"record": [], "mark_running": []}
     for name, seen in sizes.items():
         method = getattr(FailedAttempts, name)
@@ -89,3 +105,5 @@ def test_a_backlog_of_retries_shares_transactions(start_task, engine, redis_clie
     assert column(engine, "SELECT outcome FROM zzol_relay_job_item") == ["succeeded"] * 30
     assert column(engine, "SELECT DISTINCT running_until FROM zzol_relay_failure") == [None]
     assert [(sum(seen), len(seen) < 30) for seen in sizes.values()] == [(30, True)] * 2
+    # A shared record is one commit, or its events would push other commits out of the watermark.
+    assert max(in_watermark) == max(recorded) > 1

@@ -68,7 +68,7 @@ class TaskExecution(CallExecution[Exception]):
         """The results of the calls that have succeeded but could not be recorded."""
         self._prune_at = _MIN_PRUNED_RESULTS
         self._checks = Combiner(self.inbox.check)
-        self._records = Combiner(self.record)
+        self._records = Combiner(self._record_together)
 
     def start(self) -> None:
         super().start()
@@ -176,6 +176,12 @@ class TaskExecution(CallExecution[Exception]):
             if self.on_success is not None:
                 return await self.run_on_success(part)
         return await self._records.run(part)
+
+    async def _record_together(self, parts: Sequence[Part]) -> list[LaneResult]:
+        results = await self.record(parts)
+        # The runner ends these lanes one by one, but the watermark must count them as one commit.
+        self._stores.safeguards.committed([result.handled for result in results])
+        return results
 
     def _give_token_back(self, batch: LaneBatch) -> None:
         """Keep channels that are blocked, or that wait for a replay, from using up the rate."""
