@@ -57,11 +57,12 @@ async def serving(
     rules: Rules = SHORT,
     retention: float = 600.0,
     port: int = 0,
+    worker: bool = True,
     **options: Any,
 ) -> AsyncIterator[tuple[GameServer, str]]:
     """A game server with its own relay. Yields it and the URL of its WebSocket."""
     settings = Settings.load({}, redis_url=redis_url, **FAST)
-    relay = Relay(engine, streams(SHARDS, retention), settings=settings)
+    relay = Relay(engine, streams(SHARDS, retention), settings=settings, worker=worker)
     write_results(relay)
     async with relay:
         server = GameServer(relay, engine, tokens=TOKENS, rules=rules, **options)

@@ -196,7 +196,8 @@ async def test_a_server_that_was_behind_when_redis_lost_its_data_keeps_its_playe
     with TcpProxy("127.0.0.1", own_redis.port) as network, redis.Redis.from_url(own_redis.url) as client:
         async with (
             serving(sqlite_engine, own_redis.url) as (one, first),
-            serving(sqlite_engine, f"redis://127.0.0.1:{network.port}") as (_, second),
+            # An idle leader keeps its lease while it is cut off, and only the leader repairs the loss.
+            serving(sqlite_engine, f"redis://127.0.0.1:{network.port}", worker=False) as (_, second),
             playing([first, second], "ann", "bob") as (ann, bob),
         ):
             await ann.create()
