@@ -66,6 +66,9 @@ addition:
   another client received the event in the same epoch, since both were then reading the same server.
 - Two events may arrive in either order only if the test never saw them in a stream together. Otherwise, the stream's
   order applies.
+- The exception is a recorded event that a consumer, task or webhook fetched from the outbox while a deploy had it on
+  another Redis. The reader must have received a direct event from there between the two events, and no later direct
+  event of the channel from the late one's Redis.
 
 ``trimmed`` requires the channel's older entries to be gone too, because trimming deletes the oldest first. This
 condition is waived if Redis also lost data.

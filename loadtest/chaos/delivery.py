@@ -192,13 +192,13 @@ def arrivals(got: Iterable[tuple[str, str]]) -> list[Arrival]:
 
 def direct_in_order(evidence: Evidence, path: str, who: str, got: Iterable[Arrival]) -> Iterator[Remark]:
     """Check that direct events keep their position among the entries of their channel."""
-    seen: set[str] = set()
+    seen: dict[str, Arrival] = {}
     furthest: dict[str, Arrival] = {}
     for one in got:
         event = evidence.sent.get(one.event_id) or evidence.rows.get(one.event_id)
         if event is None or one.event_id in seen:
             continue
-        seen.add(one.event_id)
+        seen[one.event_id] = one
         ahead = furthest.setdefault(event.channel, one)
         if entry_order(one.earliest) >= entry_order(ahead.earliest):
             furthest[event.channel] = one
@@ -207,6 +207,8 @@ def direct_in_order(evidence: Evidence, path: str, who: str, got: Iterable[Arriv
             continue
         if excuse := _excuse_for_position(evidence, path, ahead, one):
             yield Case(path, who, one.event_id, excuse)
+        elif _was_overtaken_on_another_redis(evidence, path, ahead, one, list(seen.values())):
+            yield Case(path, who, one.event_id, Excuse.OTHER_REDIS)
         else:
             about = f"{who} got {one.latest} of {event.channel} after {ahead.earliest}"
             yield Finding(path, "out_of_order", one.event_id, about)
@@ -238,6 +240,36 @@ def _excuse_for_position(evidence: Evidence, path: str, ahead: Arrival, late: Ar
     if not is_same_redis and any(began <= since and ahead_sent <= over for began, over in evidence.split):
         return Excuse.OTHER_REDIS
     return Excuse.OLDER_COPY if _is_back_with_a_copy(evidence, late.latest, ahead_sent) else None
+
+
+def _was_overtaken_on_another_redis(
+    evidence: Evidence, path: str, ahead: Arrival, late: Arrival, got: Sequence[Arrival]
+) -> bool:
+    """Return whether a deploy took the reader to a Redis without ``late``, where it fetched ``ahead`` from the outbox.
+
+    A fetched event keeps its entry ID, so it looks as if it came from the Redis of the direct event ``late``. ``got``
+    has the arrivals up to ``late``. Its direct events show which Redis the reader was on, since they can't be fetched.
+    """
+    direct = evidence.sent.get(late.event_id)
+    late_side = evidence.redis_of.get((late.latest, late.event_id))
+    if path not in ("consumer", "webhook") or ahead.event_id not in evidence.rows or not direct or not late_side:
+        return False
+    deploys = evidence.deploys
+    if path == "webhook":
+        posted = evidence.first_posted[ahead.event_id]
+        deploys = during(deploys, posted, posted)
+    overtaken = got.index(ahead)
+    was_elsewhere = False
+    for index, one in enumerate(got):
+        other = evidence.sent.get(one.event_id)
+        side = evidence.redis_of.get((one.latest, one.event_id))
+        if other is None or side is None:
+            continue
+        if side != late_side:
+            was_elsewhere |= index > overtaken and bool(during(deploys, other.sent, other.sent))
+        elif other.channel == direct.channel and entry_order(one.latest) > entry_order(late.latest):
+            return False
+    return was_elsewhere
 
 
 def _is_back_after_lost_handling(evidence: Evidence, event_id: str, overtaken: float) -> bool:

@@ -194,6 +194,35 @@ def test_an_event_may_overtake_a_direct_one_at_the_webhook_by_its_entry_on_anoth
     assert found(**changes, redis_of=old) == ["webhook out_of_order tap"]
 
 
+@pytest.mark.parametrize("path", ["consumer", "webhook"])
+def test_an_event_that_is_fetched_on_another_redis_may_overtake_a_direct_one(path):
+    """The old Redis has every event but x. A deploy takes the reader to a new one, which has x, and is rolled back."""
+    deploy = [(5.5, 7.5)]
+    old = dict.fromkeys(got(ALL), "old")
+
+    def late(names, **changes):
+        read = {"handled": handled(names)} if path == "consumer" else {"handled": None, "posted": names.split()}
+        run = {
+            "direct": [[direct("tap"), direct("tip")], [direct("x", channel="room:B")]],
+            "first_posted": {"b": 5.8, "c": 5.9},
+            "lossy": deploy,
+            "split": deploy,
+            "deploys": deploy,
+            "sightings": dict.fromkeys(old, (5.2,)),
+            "redis_of": old | dict.fromkeys(got("x"), "new"),
+        }
+        return [one.split()[-1] for one in found(**run | read | changes) if one.startswith(f"{path} out_of_order")]
+
+    assert late("a b c x tap tip") == []
+    assert late("a b c tap tip x") == ["tap", "tip"]
+    assert late("a b c x tip tap") == ["tap"]
+    assert late("a b tip c x tap") == ["tap"]
+    assert late("a b c x tap tip", deploys=[]) == ["tap", "tip"]
+    assert late("a b c x tap tip", redis_of=old | dict.fromkeys(got("x"), "old")) == ["tap", "tip"]
+    if path == "webhook":
+        assert late("a b c x tap tip", first_posted={"b": 5.3, "c": 5.4}) == ["tap", "tip"]
+
+
 def test_a_resent_event_may_overtake_a_direct_one_at_the_webhook_that_comes_back_with_a_backup():
     """Redis has tap and then b, and is saved and flushed. b is sent again at 3.4 s, before the backup is restored."""
     flush, restore = (3.2, 3.3), (3.7, 3.8)
