@@ -12,6 +12,7 @@ from zzol_relay.base.database.failed_attempts import FailedAttempts
 from zzol_relay.consumers.calls.inbox import CallInbox
 from zzol_relay.consumers.combiner import Combiner
 from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
+from zzol_relay.consumers.tasks.execution import TaskExecution
 
 pytestmark = pytest.mark.locks_and_plans
 
@@ -73,7 +74,32 @@ def group_sizes(monkeypatch, owner, name):
     return sizes
 
 
-def test_a_backlog_of_retries_shares_transactions(start_task, engine, redis_client, monkeypatch):
+@pytest.fixture
+def retry_together(start_task, engine, redis_client):
+    """Fails an event for each of 30 keys, retries them all at once, and expects one more call for each."""
+    calls = []
+    all_called = asyncio.Barrier(30)
+
+    async def function(event):
+        calls.append(event.data)
+        if len(calls) <= 30:
+            await all_called.wait()
+            raise KeyError(event.data)
+
+    def run(keys):
+        for number, key in enumerate(keys):
+            add_entry(redis_client, key, number, sequence=key and 1)
+        relay = start_task(function, concurrency=50, retry_delay=600.0, retry_delay_max=600.0)
+        wait_until(lambda: len(relay.retries.list()) == 30)
+        assert relay.retries.retry(DeadLetterFilter()) == 30
+        wait_until(lambda: group_is_done(redis_client))
+        assert sorted(calls) == sorted([*range(30)] * 2)
+        assert inbox(engine) == {"applied": 30}
+
+    return run
+
+
+def test_a_backlog_of_retries_shares_transactions(retry_together, engine, monkeypatch):
     recorded = group_sizes(monkeypatch, CallInbox, "record")
     in_watermark = group_sizes(monkeypatch, ConsumerSafeguards, "committed")
     sizes = {"record": [], "mark_running": []}
@@ -85,25 +111,38 @@ def test_a_backlog_of_retries_shares_transactions(start_task, engine, redis_clie
             return method(self, consumer, items, *others)
 
         monkeypatch.setattr(FailedAttempts, name, spy)
-    calls = []
-    all_called = asyncio.Barrier(30)
-
-    async def function(event):
-        calls.append(event.data)
-        if len(calls) <= 30:
-            await all_called.wait()
-            raise KeyError(event.data)
-
-    for number in range(30):
-        add_entry(redis_client, str(number), number, sequence=1)
-    relay = start_task(function, concurrency=50, retry_delay=600.0, retry_delay_max=600.0)
-    wait_until(lambda: len(relay.retries.list()) == 30)
-    assert relay.retries.retry(DeadLetterFilter()) == 30
-    wait_until(lambda: group_is_done(redis_client))
-    assert sorted(calls) == sorted([*range(30)] * 2)
-    assert inbox(engine) == {"applied": 30}
+    retry_together(map(str, range(30)))
     assert column(engine, "SELECT outcome FROM zzol_relay_job_item") == ["succeeded"] * 30
     assert column(engine, "SELECT DISTINCT running_until FROM zzol_relay_failure") == [None]
     assert [(sum(seen), len(seen) < 30) for seen in sizes.values()] == [(30, True)] * 2
     # A shared record is one commit, or its events would push other commits out of the watermark.
     assert max(in_watermark) == max(recorded) > 1
+
+
+def test_retries_without_a_key_share_no_check_with_those_that_need_a_lock(retry_together, monkeypatch):
+    kinds = set()
+    check = CallInbox.check
+
+    def spy(self, batches):
+        kinds.add(frozenset(":" in batch.lane for batch in batches))
+        return check(self, batches)
+
+    monkeypatch.setattr(CallInbox, "check", spy)
+    retry_together(str(number) if number % 2 else None for number in range(30))
+    assert kinds == {frozenset([True]), frozenset([False])}
+
+
+def test_no_result_is_remembered_once_its_record_has_succeeded_alone(retry_together, monkeypatch):
+    executions = set()
+    record = CallInbox.record
+    remember = TaskExecution._remember
+
+    async def refuse_groups(self, parts):
+        if len(parts) > 1:
+            raise OSError("no groups")
+        return await record(self, parts)
+
+    monkeypatch.setattr(CallInbox, "record", refuse_groups)
+    monkeypatch.setattr(TaskExecution, "_remember", lambda self, part: executions.add(self) or remember(self, part))
+    retry_together(map(str, range(30)))
+    assert [execution._unrecorded for execution in executions] == [{}]

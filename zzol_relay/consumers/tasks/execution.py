@@ -67,7 +67,8 @@ class TaskExecution(CallExecution[Exception]):
         self._unrecorded: dict[uuid.UUID, tuple[Received, Any]] = {}
         """The results of the calls that have succeeded but could not be recorded."""
         self._prune_at = _MIN_PRUNED_RESULTS
-        self._checks = Combiner(self.inbox.check)
+        self._checks = {has_key: Combiner(self.inbox.check) for has_key in (False, True)}
+        """Events without a key are checked apart, or they would need the locks that callbacks often hold."""
         self._records = Combiner(self._record_together)
 
     def start(self) -> None:
@@ -96,8 +97,7 @@ class TaskExecution(CallExecution[Exception]):
             return [self.busy_lanes.hold(batches[0])]
         try:
             with self.busy_lanes.live([batch.lane for batch in batches]):
-                parts = [await self._checks.run(batches[0])] if len(batches) == 1 else await self.inbox.check(batches)
-                results = [await self._deliver(part) for part in parts]
+                results = [await self._deliver(part) for part in await self._check(batches)]
         except LaneHeldError:
             results = [LaneResult(batch, FailureKind.HELD, alone=batch.alone) for batch in batches]
         except Exception as error:
@@ -160,6 +160,11 @@ class TaskExecution(CallExecution[Exception]):
             pieces += batched(tuple(run), len(entries) if is_ignored else 1)
         return [dataclasses.replace(batch, entries=tuple(piece)) for piece in pieces]
 
+    async def _check(self, batches: Sequence[LaneBatch]) -> list[Part]:
+        if len(batches) > 1:
+            return await self.inbox.check(batches)
+        return [await self._checks[":" in batches[0].lane].run(batches[0])]
+
     async def _deliver(self, part: Part) -> LaneResult:
         batch = part.batch
         if not part.events:
@@ -179,6 +184,10 @@ class TaskExecution(CallExecution[Exception]):
 
     async def _record_together(self, parts: Sequence[Part]) -> list[LaneResult]:
         results = await self.record(parts)
+        for part, result in zip(parts, results, strict=True):
+            if part.events and result.handled:
+                # A shared record that failed before this one has remembered the result.
+                self._unrecorded.pop(id_of(part.events[0]), None)
         # The runner ends these lanes one by one, but the watermark must count them as one commit.
         self._stores.safeguards.committed([result.handled for result in results])
         return results
