@@ -204,7 +204,7 @@ class History:
         if row is not None and is_first_marked:
             unmarked_since = max(row.created, first_sent)
             has_claim_expired = any(unmarked_since <= at <= sent_again for at in evidence.expired_claims)
-            if has_claim_expired and during(evidence.deploys, unmarked_since, sent_again):
+            if former_entry_id and has_claim_expired and during(evidence.deploys, unmarked_since, sent_again):
                 return True
             if during(evidence.kills, unmarked_since, sent_again):
                 unknown_since.append(row.created)
