@@ -185,8 +185,9 @@ async def test_offset_0_without_a_state_gives_what_the_history_rule_allows(site,
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("is_rereading", [False, True])
 async def test_direct_events_during_the_call_follow_the_state_on_a_durable_stream(
-    site, start, sqlite_engine, make_relay, redis_client
+    site, start, sqlite_engine, make_relay, redis_client, monkeypatch, is_rereading
 ):
     async def slow_state(request):
         add(redis_client, "A", "during")
@@ -200,6 +201,9 @@ async def test_direct_events_during_the_call_follow_the_state_on_a_durable_strea
         ann = await served.peer("A")
         add(redis_client, "A", "before")
         await ann.has("before")
+        if is_rereading:
+            # As if the room had held that event back to verify it, and the hub had begun to reread the shard meanwhile.
+            monkeypatch.setattr("zzol_relay.hub.rooms.shard.HubShard.position", "0-0")
         site.answers["subscribe"] = slow_state
         bob = await served.peer("A", user="bob")
         add(redis_client, "A", "after")

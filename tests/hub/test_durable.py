@@ -18,10 +18,12 @@ from tests.support.outbox import column, execute
 from tests.support.waiting import until
 from tests.support.wire import Wire
 from zzol_relay import BrokerUnavailableError, Event, Stream
+from zzol_relay.base.redis.keys import ShardKeys
 from zzol_relay.hub import Forward, NotRecoverableError, RefusedError, Rules, Snapshot, hub
 from zzol_relay.hub.durable import streams as durable_streams
 from zzol_relay.hub.rooms.shard import HubShard
 from zzol_relay.hub.sql.channel_log import ChannelLog
+from zzol_relay.subscriptions.redis.reader import _Reader
 
 STREAMS = [Stream(name="room", shards=2, durable=True, retention=0), Stream(name="chat")]
 START = {"recover": True}
@@ -553,6 +555,42 @@ async def test_a_snapshot_after_a_failed_recovery_is_followed_by_direct_events_t
     assert (await bob.subscribe(recover=True, offset=1, epoch="db-other"))["data"] == "state"
     redis_client.xadd(key("A"), {"type": "t", "subject": "room:A", "data": '"older"'}, id=first.replace("-", "-1"))
     await bob.has("older")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("meanwhile", [(), ("meanwhile",)], ids=["quiet", "busy"])
+async def test_a_snapshot_that_is_taken_while_the_hub_rereads_the_shard_is_followed_by_no_older_direct_event(
+    backend, redis_client, outbox, no_checks, monkeypatch, meanwhile
+):
+    """After the database loses commits, clients need snapshots just when the shard gets a new epoch."""
+    is_rewound, may_reread = asyncio.Event(), asyncio.Event()
+    read = _Reader._read
+
+    async def read_when_allowed(reader, connection):
+        if any(shard.epoch == "next" for shard in reader.shards):
+            is_rewound.set()
+            await may_reread.wait()
+        await read(reader, connection)
+
+    monkeypatch.setattr(_Reader, "_read", read_when_allowed)
+    server = await backend.serve(snapshot=lambda member: Snapshot("state"))
+    ann = await server.peer("A")
+    add(redis_client, "A", "old")
+    await ann.has("old")
+    bob = await server.peer()
+    # Bob is ahead of the hub, so his join waits for the database before it asks for a snapshot.
+    outbox.open.clear()
+    joining = asyncio.create_task(bob.subscribe(**backend.since(1)))
+    await until(lambda: outbox.at_once)
+    add(redis_client, "A", *meanwhile)
+    await ann.has("old", *meanwhile)
+    redis_client.hset(ShardKeys(key("A")).shard, mapping={"epoch": "next", "cause": "next undone"})
+    add(redis_client, "A", "new")
+    await until(is_rewound.is_set)
+    outbox.open.set()
+    assert (await joining)["data"] == "state"
+    may_reread.set()
+    await bob.has("new")
 
 
 @pytest.mark.extended

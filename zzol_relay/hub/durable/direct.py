@@ -43,6 +43,14 @@ class Arrivals:
     start: str
     events: list[DirectEvent] = dataclasses.field(default_factory=list)
 
+    def reached(self, position: str) -> str:
+        """Return the entry ID of a state that is requested now, given the hub's read ``position`` in the shard.
+
+        That is normally ``position``. But the position goes back while the hub rereads the shard, and a state still
+        includes the direct events that the room has already delivered.
+        """
+        return max("0-0", position, self.start, *[each.entry_id for each in self.events], key=entry_order)
+
     async def extend_back(self, shard: HubShard, key: str, entry_id: str) -> bool:
         """Add the direct events between ``entry_id`` and ``start``, as far as Redis can supply them.
 

@@ -246,17 +246,21 @@ class DurableRoom(Room):
         )
 
     async def _first_state(self, joining: Joining) -> _FirstState:
+        arrivals = self._arrivals[joining.member]
         backend_state = joining.backend_state
         if backend_state is not None and not joining.loads_own_state:
             position = await durable_recovery.position_of_backend_state(self, backend_state)
-            return _FirstState(backend_state.reply_fields, position, backend_state.at_request.entry or "0-0")
+            # The backend was called as the collection began, so its state includes everything before that.
+            entry_id = max("0-0", backend_state.at_request.entry, arrivals.start, key=entry_order)
+            return _FirstState(backend_state.reply_fields, position, entry_id)
         asked = self.moment()
+        reached = arrivals.reached(asked.entry)
         snapshot = await joining.take_snapshot()
         if snapshot is not None:
             data = joining.as_data(snapshot)
             position = await durable_recovery.position_of(self, snapshot, asked)
             number = 0 if isinstance(snapshot, RecordedSnapshot) else int(snapshot.sequence or 0)
-            return _FirstState(data, position, snapshot.id or asked.entry or "0-0", number)
+            return _FirstState(data, position, snapshot.id or reached, number)
         if joining.from_the_start:
             return _FirstState({}, await durable_recovery.oldest_position(self))
         if joining.directive_from_start:
