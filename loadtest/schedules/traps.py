@@ -79,6 +79,7 @@ class FrozenJob(Trap):
             raise Killed
 
     def _run(self, job: Callable[[], None]) -> None:
+        _current.is_of_schedule = True
         failure = None
         try:
             with armed(self):
@@ -111,6 +112,8 @@ class FrozenReplay(FrozenJob):
 
 
 class _OfThread(threading.local):
+    is_of_schedule = False
+    """Only such threads advance the clock. The patches also catch any other relay in this process."""
     trap: Trap | None = None
     replay_trap: FrozenReplay | None = None
 
@@ -135,7 +138,8 @@ def request(clock: Clock) -> Iterator[bool]:
     trap = _current.trap
     if trap is not None:
         trap.before_request()
-    clock.tick()
+    if _current.is_of_schedule:
+        clock.tick()
     # Disarm the trap during the request: a job frozen inside a transaction would keep its locks and block later steps.
     with armed(None):
         yield trap is not None and trap.loses_reply
@@ -169,6 +173,7 @@ def at_each_request(clock: Clock) -> Iterator[None]:
             _current.replay_trap.in_replay()
 
     with (
+        mock.patch.object(_current, "is_of_schedule", new=True),
         mock.patch.object(UnfinishedReplays, "begin", begin_replay),
         mock.patch.object(Database, "_transact", ask_database),
         mock.patch.object(sync_client, "_run_pipeline", ask_redis),

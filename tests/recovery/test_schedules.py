@@ -2,6 +2,7 @@
 
 import dataclasses
 import re
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -27,9 +28,11 @@ from loadtest.schedules.steps import (
     Thaw,
     Wait,
 )
+from loadtest.schedules.traps import at_each_request
 from loadtest.schedules.world import World
 from tests.support.processes import ROOT
 from tests.support.selection import first_few
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.effective_settings.sync import SettingsSync
 from zzol_relay.outbox.sql.poller.claims import ClaimStore
 from zzol_relay.recovery.losses.sql.verification import VerificationStore
@@ -179,6 +182,17 @@ FOUND = {
 def servers():
     with start_servers() as started:
         yield started
+
+
+def test_only_the_schedules_own_requests_advance_its_clock(servers, sqlite_engine, make_relay):
+    """An earlier test's relay may still have a thread."""
+    database = process_of(make_relay(sqlite_engine, start=False)).database
+    with at_each_request(servers.clock), ThreadPoolExecutor(1) as stranger:
+        before = servers.clock.milliseconds
+        stranger.submit(database.run, "test", lambda connection: None).result()
+        assert servers.clock.milliseconds == before
+        database.run("test", lambda connection: None)
+        assert servers.clock.milliseconds == before + 1
 
 
 def play_then(servers, schedule, last_step):
