@@ -59,6 +59,11 @@ class Deployment:
         self._engine.dispose()
         self._database.dispose()
 
+    def report_restore(self, *, minutes=1):
+        """Date the report ahead. It counts only if it follows the copy of Redis by more than a worker's round takes."""
+        self.store.report_restore("operator")
+        execute(self._engine, "UPDATE zzol_relay_audit SET at = at + INTERVAL :minutes MINUTE", minutes=minutes)
+
     def store_as_1_8_0(self, *, merged):
         """Keep only the fields of that release. If ``merged``, a single range covers all scans so far."""
         state = self.store.read()
@@ -174,7 +179,7 @@ def test_commits_that_were_lost_under_1_8_0_are_listed(channel, merged, is_repor
     restore()
     own_client.flushall()
     if is_reported:
-        deployment.store.report_restore("operator")
+        deployment.report_restore()
     deployment.run_worker(times=4)
     deployment.store_as_1_8_0(merged=merged)
     deployment.crash_redis()
@@ -185,14 +190,13 @@ def test_commits_that_were_lost_under_1_8_0_are_listed(channel, merged, is_repor
 @pytest.mark.parametrize("is_reported_after_copy", [True, False])
 def test_a_restore_that_was_reported_after_the_copy_is_evidence(is_reported_after_copy, deployment, engine, own_client):
     if not is_reported_after_copy:
-        deployment.store.report_restore("operator")
-        execute(engine, "UPDATE zzol_relay_audit SET at = at - INTERVAL 1 MINUTE")
+        deployment.report_restore(minutes=-1)
     deployment.send("orders", ["missing"])
     own_client.save()
     execute(engine, "DELETE FROM zzol_outbox_event")
     own_client.flushall()
     if is_reported_after_copy:
-        deployment.store.report_restore("operator")
+        deployment.report_restore()
     deployment.run_worker()
     deployment.crash_redis()
     deployment.run_worker()
