@@ -249,13 +249,21 @@ def _was_overtaken_on_another_redis(
 
     A fetched event keeps its entry ID, so it looks as if it came from the Redis of the direct event ``late``. ``got``
     has the arrivals up to ``late``. Its direct events show which Redis the reader was on, since they can't be fetched.
+    For a task, the overtaking call's time and process are better proof, and take precedence.
     """
     direct = evidence.sent.get(late.event_id)
     late_side = evidence.redis_of.get((late.latest, late.event_id))
     if path not in ("consumer", "webhook") or ahead.event_id not in evidence.rows or not direct or not late_side:
         return False
     deploys = evidence.deploys
-    if path == "webhook":
+    callers_sides: set[str] = set()
+    if evidence.decisive_calls is not None:
+        call = evidence.decisive_calls.get(ahead.event_id)
+        if call is None:
+            return False
+        deploys = during(deploys, call.at, call.at)
+        callers_sides = _sides_of_process(evidence, call.process, deploys)
+    elif path == "webhook":
         posted = evidence.first_posted[ahead.event_id]
         deploys = during(deploys, posted, posted)
     overtaken = got.index(ahead)
@@ -269,7 +277,22 @@ def _was_overtaken_on_another_redis(
             was_elsewhere |= index > overtaken and bool(during(deploys, other.sent, other.sent))
         elif other.channel == direct.channel and entry_order(one.latest) > entry_order(late.latest):
             return False
-    return was_elsewhere
+    return late_side not in callers_sides if callers_sides else was_elsewhere
+
+
+def _sides_of_process(evidence: Evidence, process: str, periods: Sequence[Period]) -> set[str]:
+    """Return the sides whose direct events the process called a task for in these periods.
+
+    A process reads only one Redis. An event that its sender added to both sides doesn't show which.
+    """
+    found: set[str] = set()
+    for calls in evidence.calls.values():
+        for call in calls:
+            if call.process == process and call.event_id in evidence.sent and during(periods, call.at, call.at):
+                sides = set(evidence.sides.get(call.event_id, {}).values())
+                if len(sides) == 1:
+                    found |= sides
+    return found
 
 
 def _is_back_after_lost_handling(evidence: Evidence, event_id: str, overtaken: float) -> bool:

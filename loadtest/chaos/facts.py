@@ -262,6 +262,7 @@ class Evidence:
       ``first_posted`` and ``last_posted`` have each event's first and last arrival times.
     - ``calls``: each task's calls, in order. ``settled`` has what the payout task's callbacks committed, and
       ``receipts`` has the result that ``on_success`` stored for each event, or None for a refund.
+    - ``decisive_calls``: while a task is being verified, the call that gave each event its place in the order.
     - ``states``: the events that the projection of the ``projected`` stream applied, by process and then by channel.
     - ``projected_from``: projections may lack events recorded before this time, because no process or Redis kept them.
 
@@ -327,6 +328,7 @@ class Evidence:
     calls: Mapping[str, Sequence[Call]] = dataclasses.field(default_factory=dict)
     settled: Handled | None = None
     receipts: Mapping[str, str | None] = dataclasses.field(default_factory=dict)
+    decisive_calls: Mapping[str, Call] | None = None
 
     @functools.cached_property
     def sent(self) -> dict[str, Direct]:

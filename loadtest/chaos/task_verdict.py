@@ -41,6 +41,7 @@ def _verify_like_a_webhook(evidence: Evidence, task: str, calls: Sequence[Call])
     as_webhook = dataclasses.replace(
         evidence,
         first_posted={call.event_id: call.at for call in reversed(calls)},
+        decisive_calls={call.event_id: call for call in reversed(calls)},
         last_posted={call.event_id: call.at for call in calls},
         acknowledged={"webhook": evidence.acknowledged.get(task, ())},
     )
@@ -49,8 +50,10 @@ def _verify_like_a_webhook(evidence: Evidence, task: str, calls: Sequence[Call])
 
 
 def _verify_like_a_consumer(evidence: Evidence, settled: Handled) -> Iterator[Remark]:
+    calls = evidence.calls.get(PAYOUT, ())
     as_consumer = dataclasses.replace(
         evidence,
+        decisive_calls={call.event_id: call for call in calls if call.receipt == evidence.receipts.get(call.event_id)},
         setbacks=[dataclasses.replace(one, unhandled=one.unsettled) for one in evidence.setbacks],
         acknowledged={"consumer": evidence.acknowledged.get(PAYOUT, ())},
     )

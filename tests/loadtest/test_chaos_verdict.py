@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 
 from loadtest.chaos.accounts import Account, Excuse, coverage_gaps
-from loadtest.chaos.facts import Client, Finding, Got, Handled, Span
+from loadtest.chaos.facts import Call, Client, Finding, Got, Handled, Span
 from loadtest.chaos.plan import LOSSES, PARTS, Plan, operations, schedule
 from loadtest.chaos.session import settle
+from loadtest.chaos.tasks import PAYOUT
 from loadtest.chaos.verdict import examine, verify
 from tests.loadtest.chaos_evidence import (
     ALL,
@@ -221,6 +222,42 @@ def test_an_event_that_is_fetched_on_another_redis_may_overtake_a_direct_one(pat
     assert late("a b c x tap tip", redis_of=old | dict.fromkeys(got("x"), "old")) == ["tap", "tip"]
     if path == "webhook":
         assert late("a b c x tap tip", first_posted={"b": 5.3, "c": 5.4}) == ["tap", "tip"]
+
+
+@pytest.mark.parametrize("path", ["task", "callback"])
+def test_the_call_of_a_fetched_event_shows_whether_it_overtook_on_another_redis(path, monkeypatch):
+    """Only x is on the new Redis. Calls are a second apart from 6 s on, and "b:1" is a call of b in process 1."""
+    monkeypatch.setattr("loadtest.chaos.task_verdict.sells", lambda channel: True)
+    deploy = [(5.5, 20.0)]
+    old = dict.fromkeys(got(ALL), "old")
+
+    def late(script, **changes):
+        steps = [one.split(":") for one in script.split()]
+        calls = [Call(6.0 + at, name, "room:A", process, f"for {name}") for at, (name, process) in enumerate(steps)]
+        run = {
+            "calls": {PAYOUT: calls},
+            "settled": handled(" ".join(name for name, _ in steps)),
+            "receipts": {call.event_id: call.receipt for call in calls},
+            "direct": [[direct("tap"), direct("tip")], [direct("x", channel="room:B")]],
+            "lossy": deploy,
+            "split": deploy,
+            "deploys": deploy,
+            "sightings": dict.fromkeys(old, (5.2,)),
+            "redis_of": old | dict.fromkeys(got("x"), "new"),
+        }
+        return [one.split()[-1] for one in found(**run | changes) if one.startswith(f"{path} out_of_order")]
+
+    assert late("a:1 x:1 b:1 c:1 tap:2 tip:2") == []
+    assert late("a:1 x:1 b:1 c:1 tip:2 tap:2") == ["tap"]
+    assert late("a:1 x:1 b:1 c:1 tap:2 tip:2", deploys=[]) == ["tap", "tip"]
+    # The overtaking call came after the deploy, or before it.
+    assert late("a:1 x:1 b:1 c:1 tap:2 tip:2", deploys=[(5.5, 7.5)]) == ["tap", "tip"]
+    assert late("a:1 b:1 c:1 x:2 tap:3 tip:3", deploys=[(5.5, 6.0), (8.5, 20.0)]) == ["tap", "tip"]
+    # The overtaking process was on the old Redis, or nothing shows where it was.
+    assert late("a:2 b:2 c:2 x:1 tap:2 tip:2") == ["tap", "tip"]
+    assert late("a:1 x:1 b:3 c:3 tap:2 tip:2") == ["tap", "tip"]
+    # Its Redis is unknown, but the task got x in between.
+    assert late("a:3 b:3 c:3 x:1 tap:2 tip:2") == []
 
 
 def test_a_resent_event_may_overtake_a_direct_one_at_the_webhook_that_comes_back_with_a_backup():
