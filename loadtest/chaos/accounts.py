@@ -67,9 +67,9 @@ addition:
 - Two events may arrive in either order only if the test never saw them in a stream together. Otherwise, the stream's
   order applies.
 - The exception is a recorded event that a consumer, task or webhook fetched from the outbox while a deploy had it on
-  another Redis. The reader must have received a direct event from there between the two events, and no later direct
-  event of the channel from the late one's Redis. For a task or its callback, the overtaking call must be made during
-  the deploy. If its process called any direct events then, their Redis decides, instead of an event in between.
+  another Redis. The overtaking call must be made during the deploy, and the reader must have received no later direct
+  event of the channel from the late one's Redis. If the caller's process ran a task for any direct events then, they
+  must be from the other Redis. Otherwise, the reader must have received one from there between the two events.
 
 ``trimmed`` requires the channel's older entries to be gone too, because trimming deletes the oldest first. This
 condition is waived if Redis also lost data.

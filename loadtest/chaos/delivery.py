@@ -249,23 +249,22 @@ def _was_overtaken_on_another_redis(
 
     A fetched event keeps its entry ID, so it looks as if it came from the Redis of the direct event ``late``. ``got``
     has the arrivals up to ``late``. Its direct events show which Redis the reader was on, since they can't be fetched.
-    For a task, the overtaking call's time and process are better proof, and take precedence.
+    For a consumer or task, the overtaking call's time and process are better proof, and take precedence.
     """
     direct = evidence.sent.get(late.event_id)
     late_side = evidence.redis_of.get((late.latest, late.event_id))
     if path not in ("consumer", "webhook") or ahead.event_id not in evidence.rows or not direct or not late_side:
         return False
-    deploys = evidence.deploys
     callers_sides: set[str] = set()
     if evidence.decisive_calls is not None:
         call = evidence.decisive_calls.get(ahead.event_id)
         if call is None:
             return False
-        deploys = during(deploys, call.at, call.at)
+        deploys = during(evidence.deploys, call.at, call.at)
         callers_sides = _sides_of_process(evidence, call.process, deploys)
-    elif path == "webhook":
+    else:
         posted = evidence.first_posted[ahead.event_id]
-        deploys = during(deploys, posted, posted)
+        deploys = during(evidence.deploys, posted, posted)
     overtaken = got.index(ahead)
     was_elsewhere = False
     for index, one in enumerate(got):

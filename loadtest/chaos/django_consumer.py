@@ -5,7 +5,9 @@ It joins the same consumer and payout task as the other workers and is verified 
 
 from __future__ import annotations
 
+import os
 import random
+import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -28,7 +30,9 @@ def django_relay(activities: Collection[str], rng: random.Random, log: ActionLog
     """Yield the relay that ``manage.py zzol_consumers`` would run, without starting it."""
     databases = {"default": database_entry(Settings.load().database_url, **LIMITS)}
     with using_django(databases, ZZOL_RELAY={"streams": streams(activities)}):
-        handled = _model("chaos_handled", entry_id=models.TextField())
+        handled = _model(
+            "chaos_handled", entry_id=models.TextField(), at=models.FloatField(), process=models.IntegerField()
+        )
         committed = _model("chaos_committed")
         settled = _model("chaos_settled", entry_id=models.TextField(), receipt=models.TextField(null=True))
 
@@ -43,7 +47,9 @@ def django_relay(activities: Collection[str], rng: random.Random, log: ActionLog
         @consumer("chaos", stream="room", on_replay="apply")
         def handle(event: InboundEvent) -> None:
             assert event.event_id is not None
-            handled.objects.create(event_id=event.event_id.bytes, entry_id=event.entry_id)
+            handled.objects.create(
+                event_id=event.event_id.bytes, entry_id=event.entry_id, at=time.time(), process=os.getpid()
+            )
             # Registering a callback makes this the last handler call in its transaction. Do so only sometimes, so that
             # other calls still share transactions.
             if rng.random() < 0.3:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import itertools
 import math
 import re
@@ -47,7 +48,9 @@ def collect(engine: Engine, redis_url: str, directory: Path) -> Evidence:
     with engine.connect() as connection:
         committed = connection.execute(text("SELECT event_id FROM chaos_committed")).scalars().all()
         cancelled = connection.execute(text("SELECT event_id FROM chaos_cancelled")).scalars().all()
-        handled = _results_of(connection, "chaos", "chaos_handled")
+        handled = dataclasses.replace(
+            _results_of(connection, "chaos", "chaos_handled"), calls=_handler_calls(connection)
+        )
         settled = _results_of(connection, PAYOUT, "chaos_settled")
         receipts = connection.execute(text("SELECT event_id, receipt FROM chaos_settled")).all()
         rows = read_rows(connection)
@@ -188,6 +191,12 @@ def _results_of(connection: Connection, consumer: str, table: str) -> Handled:
         outcomes={_id(event_id): outcome for event_id, outcome in outcomes},
         dead={_id(event_id): error for event_id, error in dead},
     )
+
+
+def _handler_calls(connection: Connection) -> dict[str, Call]:
+    """Return the consumer's first committed call for each event."""
+    found = connection.execute(text("SELECT event_id, at, process FROM chaos_handled ORDER BY id DESC"))
+    return {_id(event_id): Call(at, _id(event_id), "", str(process), None) for event_id, at, process in found}
 
 
 def _calls(log: Path) -> dict[str, list[Call]]:

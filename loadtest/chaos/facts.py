@@ -52,7 +52,10 @@ class Applied(NamedTuple):
 
 
 class Call(NamedTuple):
-    """A task's call that succeeded and returned ``receipt``, or, if that is None, raised ``GiveUp``."""
+    """A task's call that succeeded and returned ``receipt``, or, if that is None, raised ``GiveUp``.
+
+    A call of the consumer's handler has neither a ``channel`` nor a ``receipt``.
+    """
 
     at: float
     event_id: str
@@ -190,13 +193,14 @@ class Handled:
     """The results of the consumer of ``stream``.
 
     ``events`` lists (entry ID, event ID) pairs in commit order. ``outcomes`` maps event IDs to their inbox outcomes,
-    and ``dead`` maps the event IDs of dead letters to their errors.
+    and ``dead`` maps the event IDs of dead letters to their errors. ``calls`` has the call behind each commit.
     """
 
     stream: str
     events: Sequence[tuple[str, str]] = ()
     outcomes: Mapping[str, str] = dataclasses.field(default_factory=dict)
     dead: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    calls: Mapping[str, Call] = dataclasses.field(default_factory=dict)
 
 
 @dataclasses.dataclass(slots=True)
@@ -262,7 +266,7 @@ class Evidence:
       ``first_posted`` and ``last_posted`` have each event's first and last arrival times.
     - ``calls``: each task's calls, in order. ``settled`` has what the payout task's callbacks committed, and
       ``receipts`` has the result that ``on_success`` stored for each event, or None for a refund.
-    - ``decisive_calls``: while a task is being verified, the call that gave each event its place in the order.
+    - ``decisive_calls``: for the consumer or task being verified, the call that gave each event its place in the order.
     - ``states``: the events that the projection of the ``projected`` stream applied, by process and then by channel.
     - ``projected_from``: projections may lack events recorded before this time, because no process or Redis kept them.
 

@@ -9,6 +9,7 @@ excuses missing it. See ``__init__.py`` for the other terms, and ``Evidence`` fo
 from __future__ import annotations
 
 import collections
+import dataclasses
 from collections.abc import Iterable, Iterator, Sequence
 
 from loadtest.chaos.accounts import Case, Excuse, Remark
@@ -30,7 +31,8 @@ def verify_consumer(history: History, handled: Handled) -> Iterator[Remark]:
     evidence = history.evidence
     who = "the handler"
     yield from once_in_order(history, "consumer", who, handled.events)
-    yield from direct_in_order(evidence, "consumer", who, arrivals(handled.events))
+    with_calls = dataclasses.replace(evidence, decisive_calls=handled.calls)
+    yield from direct_in_order(with_calls, "consumer", who, arrivals(handled.events))
 
     done = {event_id for _, event_id in handled.events}
     missing = {}

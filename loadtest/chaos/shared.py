@@ -77,8 +77,9 @@ TABLES = (
     # Each transaction also writes its event IDs here, giving an independent record of what was committed.
     "CREATE TABLE chaos_committed (id BIGINT AUTO_INCREMENT PRIMARY KEY, event_id BINARY(16) NOT NULL)",
     "CREATE TABLE chaos_cancelled (id BIGINT AUTO_INCREMENT PRIMARY KEY, event_id BINARY(16) NOT NULL)",
-    # What the consumer handled, in order.
-    "CREATE TABLE chaos_handled (id BIGINT AUTO_INCREMENT PRIMARY KEY, event_id BINARY(16) NOT NULL, entry_id TEXT)",
+    # What the consumer handled, in order, with the time and process ID of each call.
+    "CREATE TABLE chaos_handled (id BIGINT AUTO_INCREMENT PRIMARY KEY, event_id BINARY(16) NOT NULL, entry_id TEXT,"
+    " at DOUBLE, process INT)",
     # What the payout task's callbacks committed, in order. A refund has no receipt.
     "CREATE TABLE chaos_settled (id BIGINT AUTO_INCREMENT PRIMARY KEY, event_id BINARY(16) NOT NULL, entry_id TEXT,"
     " receipt TEXT)",

@@ -51,13 +51,13 @@ def _verify_like_a_webhook(evidence: Evidence, task: str, calls: Sequence[Call])
 
 def _verify_like_a_consumer(evidence: Evidence, settled: Handled) -> Iterator[Remark]:
     calls = evidence.calls.get(PAYOUT, ())
+    committed = {call.event_id: call for call in calls if call.receipt == evidence.receipts.get(call.event_id)}
     as_consumer = dataclasses.replace(
         evidence,
-        decisive_calls={call.event_id: call for call in calls if call.receipt == evidence.receipts.get(call.event_id)},
         setbacks=[dataclasses.replace(one, unhandled=one.unsettled) for one in evidence.setbacks],
         acknowledged={"consumer": evidence.acknowledged.get(PAYOUT, ())},
     )
-    return verify_consumer(History(as_consumer), settled)
+    return verify_consumer(History(as_consumer), dataclasses.replace(settled, calls=committed))
 
 
 def _is_ignored(evidence: Evidence, task: str, event_id: str) -> bool:

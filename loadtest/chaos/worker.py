@@ -50,8 +50,8 @@ def _relay(name: str, activities: Sequence[str], rng: random.Random) -> Relay:
     def handle(session: Session, event: InboundEvent) -> None:
         assert event.event_id is not None
         session.execute(
-            text("INSERT INTO chaos_handled (event_id, entry_id) VALUES (:id, :entry)"),
-            {"id": event.event_id.bytes, "entry": event.entry_id},
+            text("INSERT INTO chaos_handled (event_id, entry_id, at, process) VALUES (:id, :entry, :at, :process)"),
+            {"id": event.event_id.bytes, "entry": event.entry_id, "at": time.time(), "process": os.getpid()},
         )
         if "full-pages" in activities and _is_time_for_full_batches():
             _add_contention(session, rng)

@@ -132,6 +132,9 @@ def test_or_if_a_claim_expired_and_the_deployment_moved(tmp_path, expired, deplo
     faults = {"expired_claims": read_expired_claims(tmp_path), "deploys": deploys, "lossy": [(7.0, 7.5)]}
     findings = found(setbacks=[], rows=rows, clients=[ann], **faults)
     assert ("ordinary_client duplicated b" not in findings) == is_excused
+    # A snapshot that includes the event must keep it from arriving again.
+    cem = Client("cem", "room:A", False, [before_the_move, span("bc", began=8.5, after=2)], subscribed=True)
+    assert "ordinary_client duplicated b" in found(setbacks=[], rows=rows, clients=[cem], **faults)
     # A client that never got the first entry sees a reordering, which the expired claim doesn't explain.
     skipped_it = Span(0.0, 0, [Got("a", 1, "1000-0"), Got("c", 3, "6060-0")])
     bob = Client("bob", "room:A", False, [skipped_it, span("b", began=8.5, after=1)], subscribed=True)

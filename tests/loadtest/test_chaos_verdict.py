@@ -201,11 +201,14 @@ def test_an_event_that_is_fetched_on_another_redis_may_overtake_a_direct_one(pat
     deploy = [(5.5, 7.5)]
     old = dict.fromkeys(got(ALL), "old")
 
-    def late(names, **changes):
-        read = {"handled": handled(names)} if path == "consumer" else {"handled": None, "posted": names.split()}
+    def late(names, at=5.8, **changes):
+        calls = {name: Call(at, name, "", "1", None) for name in "bc"}
+        read = {"handled": None, "posted": names.split()}
+        if path == "consumer":
+            read = {"handled": handled(names, calls=calls)}
         run = {
             "direct": [[direct("tap"), direct("tip")], [direct("x", channel="room:B")]],
-            "first_posted": {"b": 5.8, "c": 5.9},
+            "first_posted": dict.fromkeys("bc", at),
             "lossy": deploy,
             "split": deploy,
             "deploys": deploy,
@@ -220,8 +223,7 @@ def test_an_event_that_is_fetched_on_another_redis_may_overtake_a_direct_one(pat
     assert late("a b tip c x tap") == ["tap"]
     assert late("a b c x tap tip", deploys=[]) == ["tap", "tip"]
     assert late("a b c x tap tip", redis_of=old | dict.fromkeys(got("x"), "old")) == ["tap", "tip"]
-    if path == "webhook":
-        assert late("a b c x tap tip", first_posted={"b": 5.3, "c": 5.4}) == ["tap", "tip"]
+    assert late("a b c x tap tip", at=5.3) == ["tap", "tip"]
 
 
 @pytest.mark.parametrize("path", ["task", "callback"])
