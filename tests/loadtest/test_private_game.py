@@ -197,7 +197,8 @@ def test_a_fault_that_starts_a_command_again_does_not_hide_that_it_had_ended():
         (("--run", "echo $ZZOL_DATABASE_URL # {port}"), "  sqlite+pysqlite:///"),
         (("--run", f"{PYTHON} -m http.server -b 127.0.0.1 {{port}}", "--patience", "1"), "wrote no heartbeat"),
         (("--run", SERVER, "--fault", "mysql-restart@0"), "mysql-restart needs MariaDB or MySQL"),
-        (("--run", SERVER, "--helper", "echo no mock; exit 1"), "exited unexpectedly. Its last output:\n  no mock"),
+        # The rest of the message depends on whether the helper has ended by the time that its start is checked.
+        (("--run", SERVER, "--helper", "echo no mock; exit 1"), ":\n  no mock"),
     ],
     ids=["setup fails", "no table", "command fails", "driver", "another database", "sqlite", "helper fails"],
 )
