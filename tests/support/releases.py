@@ -21,7 +21,7 @@ COMMITS = (
 )  # fmt: skip
 """The releases after 0.1, oldest first. Release 0.1 and ``676a3a6`` have tests of their own."""
 RELEASE_1_11 = "7d525ab"
-PREVIOUS = "27e69f4"
+PREVIOUS = "08a6fef"
 """The release before this code's version. A release that has just been pinned would only be compared with itself."""
 COMPATIBLE = (PREVIOUS,)
 """The releases that may run beside this code."""
