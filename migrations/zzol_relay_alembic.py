@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from alembic.runtime.plugins import Plugin
     from alembic.util import PriorityDispatchResult
 
-NEWEST_REVISION = "0010"
+NEWEST_REVISION = "0011"
 TABLES = frozenset(
     {
         "alembic_version",

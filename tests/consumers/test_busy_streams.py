@@ -11,6 +11,7 @@ from zzol_relay import Entry
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.monitoring.ignored_entries import IgnoredEntries
 from zzol_relay.consumers.redis.group import Received
+from zzol_relay.consumers.targets import Handler
 
 WARNING = "ignores most entries of a busy stream"
 ADVICE = "ignores most of the events in a busy stream"
@@ -18,7 +19,7 @@ ADVICE = "ignores most of the events in a busy stream"
 
 def count(ignored, *, frames, gap_ms, types=frozenset({"paid"})):
     """Read 1,000 entries, of which the first are ``frames``."""
-    consumer = Consumer(name="billing", stream=ORDERS, handler=write, types=types)
+    consumer = Consumer(name="billing", stream=ORDERS, target=Handler(write), types=types)
     for number in range(1000):
         id_ = f"{number * gap_ms}-1"
         entry = Entry(id_, [b"type", b"frame" if number < frames else b"paid"])

@@ -143,6 +143,8 @@ def test_no_result_is_remembered_once_its_record_has_succeeded_alone(retry_toget
         return await record(self, parts)
 
     monkeypatch.setattr(CallInbox, "record", refuse_groups)
-    monkeypatch.setattr(TaskExecution, "_remember", lambda self, part: executions.add(self) or remember(self, part))
+    monkeypatch.setattr(
+        TaskExecution, "_remember", lambda self, *result: executions.add(self) or remember(self, *result)
+    )
     retry_together(map(str, range(30)))
-    assert [execution._unrecorded for execution in executions] == [{}]
+    assert [execution.results._results for execution in executions] == [{}]

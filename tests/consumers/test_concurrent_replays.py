@@ -14,7 +14,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import DeadLetterFilter, RejectedError, RetryLater
-from zzol_relay.consumers.failures import replay_lanes, replay_scheduler, replayer
+from zzol_relay.consumers.failures import handler_replays, replay_lanes, replay_scheduler
 
 pytestmark = [pytest.mark.usefixtures("relay_tables"), pytest.mark.locks_and_plans]
 
@@ -23,7 +23,7 @@ SHARED = {"own_transaction": False}
 
 @pytest.fixture(autouse=True)
 def batches_have_time(monkeypatch):
-    monkeypatch.setattr(replayer, "BATCH_BUDGET_SECONDS", MAX_WAIT)
+    monkeypatch.setattr(handler_replays, "BATCH_BUDGET_SECONDS", MAX_WAIT)
 
 
 def statuses(engine):

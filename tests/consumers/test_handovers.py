@@ -25,6 +25,7 @@ from zzol_relay.consumers.redis.group import Group
 from zzol_relay.consumers.scheduling.batching import BatchSize, Linger
 from zzol_relay.consumers.scheduling.lanes import Lanes
 from zzol_relay.consumers.shard_reader import ShardReader
+from zzol_relay.consumers.targets import Handler
 
 LEASE_KEY = f"{KEY}:group:billing:turn"
 MEMBERS = f"{KEY}:group:billing:members"
@@ -50,7 +51,9 @@ async def full_reader(settings):
     """Read under one lease, without workers. Yield the reading task once two entries have filled the buffer."""
     group = Group(settings, KEY, "billing")
     lanes = Lanes(capacity=2, depth=2, batch=1)
-    context = ConsumerContext(Consumer(name="billing", stream=ORDERS, handler=write), settings, mock.Mock(), lanes)
+    context = ConsumerContext(
+        Consumer(name="billing", stream=ORDERS, target=Handler(write)), settings, mock.Mock(), lanes
+    )
     shard = shard_without_database(group)
     flow = mock.Mock(wait_until_free=mock.Mock(side_effect=lambda: asyncio.sleep(0.01)), is_paused=lambda: False)
     backoffs = mock.Mock(resume=mock.AsyncMock(return_value={}))

@@ -9,7 +9,7 @@ from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneResult
-from zzol_relay.consumers.scheduling.lane_state import Lane
+from zzol_relay.consumers.scheduling.lane_state import Lane, ResumedRetry
 from zzol_relay.consumers.scheduling.lanes import Lanes
 
 pytestmark = pytest.mark.quick
@@ -216,7 +216,7 @@ def test_an_entry_whose_gap_wait_has_ended_does_not_overtake_one_that_still_wait
 
 def test_one_pass_finds_the_unplanned_age_of_every_shard(monkeypatch):
     lanes = Lanes(capacity=100, depth=10, batch=1)
-    lanes.add("in backoff", Received("waiting", "1000-0", Entry("1000-0", ())), retry_in=3600)
+    lanes.add("in backoff", Received("waiting", "1000-0", Entry("1000-0", ())), ResumedRetry(3600))
     for shard in range(8):
         id_ = f"{1000 * shard}-0"
         lanes.add(f"lane {shard}", Received(f"shard {shard}", id_, Entry(id_, ())))

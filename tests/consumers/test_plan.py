@@ -14,6 +14,7 @@ from zzol_relay.base.redis.entry import Entry
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.sql.inbox import LaneProgress
+from zzol_relay.consumers.targets import Handler
 from zzol_relay.consumers.transactions.plan import Arrival, Step, plan
 
 NOTHING_LOST: Any = SimpleNamespace(adjust_for_data_loss=lambda received, event, outcome, last: (event, last))
@@ -35,7 +36,7 @@ def arrival(**changes: Any) -> Arrival:
 
 
 def steps(*arrivals: Arrival, checkpoint: int = 0, outcomes: Any = None, **options: Any) -> list[Step]:
-    consumer = Consumer(name="billing", stream=ORDERS, handler=write, **options)
+    consumer = Consumer(name="billing", stream=ORDERS, target=Handler(write), **options)
     progress = LaneProgress(checkpoint, outcomes or {}, None, "orders:A", datetime.min)
     return list(plan(consumer, NOTHING_LOST, arrivals, progress))
 

@@ -39,8 +39,8 @@ def assert_within_rate(began, times, per_second):
         assert count <= per_second * (1 + at - began) + 0.1
 
 
-@pytest.mark.parametrize(("per_second", "burst"), [(20, 20), (100 / 60, 1), (1 / 60, 1)])
-async def test_an_idle_time_allows_a_seconds_burst_or_one_call(per_second, burst, make_bucket, redis_client):
+@pytest.mark.parametrize(("per_second", "burst"), [(200, 10), (20, 1), (100 / 60, 1), (1 / 60, 1)])
+async def test_an_idle_time_allows_a_burst_of_50_ms_or_one_call(per_second, burst, make_bucket, redis_client):
     redis_client.hset(BUCKET, mapping={"tokens": 0, "at": 1})
     assert await make_bucket(per_second).draw(1000, 0.0) == (burst, 0.0)
     assert redis_client.ttl(BUCKET) > 0

@@ -23,7 +23,7 @@ def machine_is_never_too_slow(monkeypatch):
     monkeypatch.setattr("zzol_relay.consumers.sql.kept_connections._BUSY_TRANSACTIONS", 1)
     monkeypatch.setattr("zzol_relay.consumers.sql.kept_connections._BUSY_GAP_SECONDS", 600)
     monkeypatch.setattr("zzol_relay.consumers.sql.kept_connections._MAX_AGE_SECONDS", 600)
-    monkeypatch.setattr("zzol_relay.consumers.failures.replayer._SERIES_SECONDS", MAX_WAIT)
+    monkeypatch.setattr("zzol_relay.consumers.failures.handler_replays._SERIES_SECONDS", MAX_WAIT)
 
 
 def add_letters(engine, events):

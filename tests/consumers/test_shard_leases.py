@@ -20,6 +20,7 @@ from zzol_relay.consumers.redis.group import Group, Received
 from zzol_relay.consumers.scheduling.batching import BatchSize, Linger
 from zzol_relay.consumers.scheduling.lanes import Lanes
 from zzol_relay.consumers.shard_reader import ShardReader
+from zzol_relay.consumers.targets import Handler
 from zzol_relay.embedded import RedisServer
 from zzol_relay.telemetry import ConsumerBehind
 
@@ -34,8 +35,8 @@ class RecordedLanes(Lanes):
         super().__init__(capacity=100, depth=100, batch=1)
         self.ids: list[str] = []
 
-    def add(self, name: str, received: Received, *, retry_in: float | None = None) -> bool:
-        new = super().add(name, received, retry_in=retry_in)
+    def add(self, name: str, received: Received, retry=None) -> bool:
+        new = super().add(name, received, retry)
         if new:
             self.ids.append(received.id)
         return new
@@ -88,7 +89,7 @@ async def test_a_process_that_slept_takes_over_the_entries_of_others_before_it_r
     first = add_numbers(redis_client, "A", range(3))
     ours, theirs = (Group(settings, KEY, "billing") for _ in range(2))
     lanes, facts = RecordedLanes(), TelemetryRecorder()
-    consumer = Consumer(name="billing", stream=ORDERS, handler=write)
+    consumer = Consumer(name="billing", stream=ORDERS, target=Handler(write))
     keeper, reader, is_waiting = asyncio.Event(), asyncio.Event(), asyncio.Event()
     keeper.set()
     reader.set()
@@ -149,7 +150,7 @@ async def test_waiting_for_a_lease_walks_the_lanes_once(redis_client, settings):
     ours, theirs = (Group(settings, KEY, "billing") for _ in range(2))
     lanes = mock.Mock(wraps=RecordedLanes())
     context = ConsumerContext(
-        Consumer(name="billing", stream=ORDERS, handler=write), settings, lambda fact: None, lanes
+        Consumer(name="billing", stream=ORDERS, target=Handler(write)), settings, lambda fact: None, lanes
     )
     linger = Linger(0.0, BatchSize(1, shares=False))
     shard = ShardReader(context, shard_without_database(ours), "us", linger, flow=mock.Mock(), backoffs=mock.Mock())

@@ -33,11 +33,11 @@ from tests.support.waiting import MAX_WAIT, until, wait_until
 from zzol_relay import GiveUp, RejectedError
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.database.connections.errors import RolledBackError
+from zzol_relay.consumers.calls import inbox as call_inbox
 from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
 from zzol_relay.consumers.redis.group import Group
 from zzol_relay.consumers.scheduling.drain import ShardDrain
 from zzol_relay.consumers.shard_reader import ShardReader
-from zzol_relay.consumers.tasks import execution as task_execution
 from zzol_relay.consumers.tasks import runner
 from zzol_relay.consumers.tasks.callbacks import Callbacks
 from zzol_relay.consumers.webhooks import execution
@@ -109,7 +109,7 @@ def test_a_call_that_hangs_during_a_handover_holds_up_only_its_channel(
 
 
 def test_a_hung_call_does_not_keep_a_shard_from_recovering(start_task, service, redis_client, monkeypatch):
-    monkeypatch.setattr("zzol_relay.consumers.shard_reader._MAX_CALL_WAIT_SECONDS", 0.1)
+    monkeypatch.setattr("zzol_relay.consumers.targets.Task.max_call_wait", 0.1)
     finishes = spy(monkeypatch, ShardReader, "_finish_calls")
     service.slow = {1}
     add_numbers(redis_client, "A", [1, 2])
@@ -265,9 +265,14 @@ def test_a_commit_listener_cannot_undo_a_successful_call(error, start_task, serv
 
 
 def test_the_conflicts_of_different_events_do_not_add_up(start_task, service, engine, redis_client):
-    service.errors = {number: [RolledBackError("deadlock")] for number in range(1, 8)}
-    add_numbers(redis_client, "A", service.errors)
-    start_task(max_attempts=1)
+    deadlocks = {number: [RolledBackError("deadlock")] for number in range(1, 8)}
+
+    def store(session, event, result):
+        if deadlocks[event.data]:
+            raise deadlocks[event.data].pop()
+
+    add_numbers(redis_client, "A", deadlocks)
+    start_task(max_attempts=1, on_success=store)
     wait_until(lambda: group_is_done(redis_client))
     assert inbox(engine) == {"applied": 7}
 
@@ -291,7 +296,7 @@ def test_a_running_call_does_not_bury_a_refund_that_a_failover_has_lost(
     # A real failover takes longer than this.
     time.sleep(0.1)
     if ending != "returns":
-        monkeypatch.setattr("zzol_relay.consumers.shard_reader._MAX_CALL_WAIT_SECONDS", 0.1)
+        monkeypatch.setattr("zzol_relay.consumers.targets.Task.max_call_wait", 0.1)
         add_entry(redis_client, "B", 5, sequence=1)
         wait_until(lambda: service.of("B"))
     if ending == "gives up after the rewind":
@@ -337,7 +342,7 @@ def test_a_failover_that_undoes_events(on_success, start_task, service, effects,
 def test_later_records_do_not_hide_a_lost_dead_letter(start_task, service, engine, redis_client, monkeypatch):
     """More calls end after the failover, one by one, than the watermark has room for."""
     monkeypatch.setattr("zzol_relay.consumers.calls.inbox._UNCHECKED_SECONDS", math.inf)
-    unrecorded = spy(monkeypatch, task_execution, "postponed")
+    unrecorded = spy(monkeypatch, call_inbox, "postponed")
     gates = {number: threading.Event() for number in range(1, 31)}
 
     def call(event):

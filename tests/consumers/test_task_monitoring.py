@@ -63,5 +63,5 @@ def test_status_reports_the_last_hours_refunds(start_task, service, engine, redi
     for module in ("sql.statistics", "diagnosis.consumers"):
         monkeypatch.setattr(f"zzol_relay.operations.{module}.MAX_COMPENSATED", 1)
     assert "compensated at least 1 event" in reported()[0]
-    execute(engine, "UPDATE zzol_inbox_dead_letter SET created_at = '2020-01-01'")
+    execute(engine, "UPDATE zzol_inbox_dead_letter SET updated_at = '2020-01-01'")
     assert reported() == []

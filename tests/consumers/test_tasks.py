@@ -326,7 +326,6 @@ def generator(event):
         (generator, {}, "must not yield"),
         *((plain, {"concurrency": bad}, "concurrency.* must be a whole number") for bad in (0, 1.5, True, "2", None)),
         *((plain, {"rate": bad}, '"20/s"') for bad in (20, "20", "0/s", "-1/s", "nan/s", "20/d", "20/s\n", "")),
-        (plain, {"timeout": 5}, "only for an async def"),
         (coroutine, {"timeout": 0}, "timeout"),
         (plain, {"on_success": write}, r"on_success must be a function that takes \(session, event, result\)"),
         (plain, {"on_success": async_callback}, "as plain def"),

@@ -22,6 +22,7 @@ from zzol_relay import ConfigurationError, RetryLater
 from zzol_relay.consumers import timeouts
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.sql.server_sessions import identify_session, kill_session
+from zzol_relay.consumers.targets import Handler
 from zzol_relay.testing import run_consumers
 
 ERRORS = "SELECT last_error FROM zzol_inbox_dead_letter"
@@ -299,7 +300,7 @@ async def test_another_session_with_the_same_id_is_not_killed(async_engine, diff
 )
 def test_a_timeout_that_cannot_work_is_refused(options, message):
     with pytest.raises(ConfigurationError, match=message):
-        Consumer(name="billing", stream=ORDERS, **{"handler": waits} | options)
+        Consumer(name="billing", stream=ORDERS, target=Handler(options.pop("handler", waits)), **options)
 
 
 @pytest.mark.extended

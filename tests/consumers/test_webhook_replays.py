@@ -173,9 +173,9 @@ def test_a_process_without_shards_stops_reporting_a_failing_replay(status, engin
     relay = start(reconnect_delay=0.01, reconnect_delay_max=0.02)
     wait_until(runner(relay).failing)
     monkeypatch.setattr(ShardReader, "keeps_lease", False)
-    execution = runner(relay)._execution
-    wait_until(lambda: execution._own_shards == [] and runner(relay).failing() is None, timeout=10)
-    assert not execution.replays.has_waits
+    replayer = runner(relay)._replayer
+    wait_until(lambda: replayer._own_shards == [] and runner(relay).failing() is None, timeout=10)
+    assert not replayer.queue.has_waits
 
 
 @pytest.mark.extended
@@ -185,7 +185,7 @@ def test_a_replay_does_not_lock_sqlite_while_it_waits_for_redis(sqlite_engine, s
     in_transaction = []
 
     def confirm(shard):
-        opened = filter(None, (each._connection for each in runner(relay)._execution._replay_connections))
+        opened = filter(None, (each._connection for each in runner(relay)._execution.replays._connections))
         in_transaction.extend(each.in_transaction() for each in opened)
         return confirm_lease(shard)
 
@@ -198,7 +198,7 @@ def test_a_replay_does_not_lock_sqlite_while_it_waits_for_redis(sqlite_engine, s
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-def test_a_live_event_gets_its_turn_between_replays_while_all_workers_are_busy(engine, start, backend):
+def test_a_live_event_gets_its_turn_between_replays_while_all_slots_are_taken(engine, start, backend):
     may_end = {10: threading.Event(), 3: threading.Event()}
 
     def answer(events):
@@ -208,7 +208,7 @@ def test_a_live_event_gets_its_turn_between_replays_while_all_workers_are_busy(e
 
     backend.answer = answer
     add_replays(engine, [(A, 10), (A, 11), (C, 12)])
-    relay = start(consumer_concurrency=1)
+    relay = start(consumer_concurrency=2)
     wait_until(lambda: 10 in sent(backend))
     relay.publish_sync(order(A, 2))
     relay.publish_sync(order(B, 3))

@@ -17,6 +17,7 @@ from zzol_relay.base.effective_settings.rules import explicit_values
 from zzol_relay.base.effective_settings.sql import read_effective_settings
 from zzol_relay.base.redis.info import GroupLag
 from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.consumers.targets import Handler
 from zzol_relay.hub import Rules
 from zzol_relay.operations.compared_settings import reported_settings
 from zzol_relay.operations.diagnosis.disagreements import deployment_settings
@@ -31,7 +32,9 @@ PER_USER = "streams.room.per_user"
 def process(name, *streams, role="worker", consumer=None, per_user=None, **given):
     settings = Settings(**given)
     consumers = (
-        [] if consumer is None else [Consumer(name="mail", stream=GROUPS, handler=lambda s, e: None, **consumer)]
+        []
+        if consumer is None
+        else [Consumer(name="mail", stream=GROUPS, target=Handler(lambda s, e: None), **consumer)]
     )
     return instance(
         name,

@@ -14,7 +14,7 @@ from zzol_relay.base.config.parsing.values import read
 from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.consumers.consumer import Consumer, TimeoutSeconds, known_types
-from zzol_relay.consumers.tasks.declaration import Task
+from zzol_relay.consumers.targets import Task
 from zzol_relay.typed.declarations import EventTypes
 from zzol_relay.typed.handlers import handling_of
 
@@ -68,10 +68,9 @@ def task_consumer(
     return Consumer(
         name=name,
         stream=stream,
-        handler=_async_placeholder if True in are_async else _placeholder,
-        task=Task(
+        target=Task(
             function=handling.handler,
-            timeout=_checked_timeout(where, function, timeout),
+            timeout=_checked_timeout(where, timeout),
             on_success=as_callback(on_success),
             around=around,
         ),
@@ -93,22 +92,9 @@ def _check_function(where: str, role: str, function: _Function, *parameters: str
         raise ConfigurationError(f"{where}: {role} must not yield, or its code would never run")
 
 
-def _checked_timeout(where: str, function: _Function, timeout: Duration | None) -> float | None:
+def _checked_timeout(where: str, timeout: Duration | None) -> float | None:
     if timeout is None:
         return None
-    if not is_async_callable(function):
-        raise ConfigurationError(
-            f"{where}: timeout works only for an async def function, because Python cannot interrupt a thread; remove"
-            " it, and give each call in the function its own timeout, as in requests.get(url, timeout=5)"
-        )
     option = f"{where}: timeout, in seconds"
     seconds: float = read(option, to_seconds(option, timeout), TimeoutSeconds)
     return seconds
-
-
-def _placeholder(session: object, event: object) -> None:
-    pass
-
-
-async def _async_placeholder(session: object, event: object) -> None:
-    pass

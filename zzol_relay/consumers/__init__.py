@@ -14,8 +14,8 @@ Terms:
 
 These modules take an entry from Redis to the handler's commit:
 
-1. ``consumer``: the declaration made by ``@relay.consumer(...)``. ``consumers`` starts and stops all consumers, and
-   creates the ``context`` that each consumer's components share.
+1. ``consumer``: the declaration made by ``@relay.consumer(...)``. ``targets`` has the facts in which its kinds differ.
+   ``consumers`` starts and stops all consumers, and creates the ``context`` that each consumer's components share.
 2. ``shard_reader``: reads the entries of one shard. Only one process reads a shard at a time.
 3. ``scheduling``: puts each entry into its lane, and forms batches from the lanes that are ready.
 4. ``runner``: takes a batch, executes it, and passes its entries to ``acknowledgements`` after the commit.
@@ -50,8 +50,8 @@ the inbox only after locking the lane's checkpoint, so it sees everything that o
 lane. If a process loses its lease while a handler is running, the new lease holder postpones the locked lane and
 continues with the others.
 
-**Outages don't use up attempts.** ``base/database/connections/errors.py`` defines which errors count as an outage.
-Consumers keep running when Redis is out of memory.
+**Outages don't use up attempts,** except in a task's function. ``base/database/connections/errors.py`` defines which
+errors count as an outage. Consumers keep running when Redis is out of memory.
 
 **Attempt counts survive a crash,** because Redis stores each entry's delivery count. A process that takes over an entry
 increments the count, since the entry's handler may have crashed the previous process. For the same reason, the count is

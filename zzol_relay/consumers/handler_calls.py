@@ -66,9 +66,9 @@ def converting_exit_exceptions() -> contextlib.AbstractContextManager[None]:
     return _ConvertingExits()
 
 
-def raise_unwrapped(group: ExceptionGroup[Exception]) -> NoReturn:
+def raise_unwrapped(group: ExceptionGroup[Exception], *, is_from_call: bool = False) -> NoReturn:
     """Raise ``group``, or one of its members if all are transient, so that a TaskGroup doesn't cost them an attempt."""
-    member = transient_member(group)
+    member = transient_member(group, is_from_call=is_from_call)
     if member is None:
         raise group
     raise member from member.__cause__

@@ -7,7 +7,7 @@ excludes ``COMMIT``, because the outcome of an interrupted commit would be unkno
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
@@ -33,25 +33,50 @@ class HandlerTimeoutError(RelayError):
     """The handler exceeded its timeout. Its connection is closed, so the transaction cannot commit."""
 
 
+class RepeatedCancel:
+    """Cancels the current task repeatedly (unlike ``asyncio.timeout``), in case a retry loop swallows the error."""
+
+    def __init__(self) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self.has_expired = False
+        self._task = task
+        self._timer: asyncio.TimerHandle
+        self._requests = 0
+
+    def start(self, seconds: float, on_expiry: Callable[[], None] = lambda: None) -> None:
+        self._timer = self._task.get_loop().call_later(seconds, self._cancel, on_expiry)
+
+    def stop(self) -> None:
+        """Stop the timer, and withdraw its cancellation requests."""
+        self._timer.cancel()
+        for _ in range(self._requests):
+            self._task.uncancel()
+        self._requests = 0
+
+    def _cancel(self, on_expiry: Callable[[], None]) -> None:
+        on_expiry()
+        self.has_expired = True
+        self._requests += 1
+        self._task.cancel()
+        self.start(_CANCEL_AGAIN_SECONDS)
+
+
 class HandlerTimeout:
     """Enforces the timeout for one transaction. Must be created in the task that runs the handler."""
 
     def __init__(self, consumer: str, seconds: float) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        self._task = task
+        self._cancel = RepeatedCancel()
         self._consumer = consumer
         self._seconds = seconds
         self._seconds_left = seconds
-        self._timer: asyncio.TimerHandle
-        self._own_cancellations = 0
         self._session: ServerSession | None = None
         # Ignore errors from these steps, which fail if the connection is already closed.
         self._sqlite_steps = TaskSet(on_error=lambda error: None)
 
     @property
     def has_expired(self) -> bool:
-        return self._own_cancellations > 0
+        return self._cancel.has_expired
 
     def enforce(self, connection: Connection) -> AbstractContextManager[None]:
         """Raise ``HandlerTimeoutError`` if the block times out, even if the handler suppresses the cancellation."""
@@ -62,14 +87,14 @@ class HandlerTimeout:
     @contextmanager
     def _timed(self, connection: Connection) -> Iterator[None]:
         sqlite = connection.connection.driver_connection if connection.dialect.name == "sqlite" else None
-        loop = self._task.get_loop()
+        loop = asyncio.get_running_loop()
         began = loop.time()
-        self._timer = loop.call_later(self._seconds_left, self._expire, sqlite)
+        self._cancel.start(self._seconds_left, lambda: self._abort_on_sqlite(sqlite))
         traceback = None
         try:
             yield
         except (Exception, asyncio.CancelledError) as error:
-            if not self._own_cancellations:
+            if not self.has_expired:
                 raise
             # Our cancellation doesn't come from the task's owner, so converting_exit_exceptions() may have treated it
             # as stray and wrapped it in HandlerExitError.
@@ -78,12 +103,10 @@ class HandlerTimeout:
             # Keep this traceback, because it shows where the handler was waiting.
             traceback = cancellation.__traceback__
         finally:
-            self._timer.cancel()
+            self._cancel.stop()
             self._seconds_left -= loop.time() - began
-        if not self._own_cancellations:
+        if not self.has_expired:
             return
-        for _ in range(self._own_cancellations):
-            self._task.uncancel()
         if not connection.closed:
             # Discard the connection: a ROLLBACK could block behind a statement sent by one of the handler's subtasks.
             connection.invalidate()
@@ -103,7 +126,7 @@ class HandlerTimeout:
 
         Call this after the transaction has ended.
         """
-        if not self._own_cancellations or self._session is None:
+        if not self.has_expired or self._session is None:
             return
         try:
             async with asyncio.timeout(timeout):
@@ -118,25 +141,16 @@ class HandlerTimeout:
                 },
             )
 
-    def _expire(self, sqlite: Any) -> None:
-        if sqlite is not None:
-            self._abort_on_sqlite(sqlite)
-        self._cancel()
-
     def _abort_on_sqlite(self, driver: Any) -> None:
-        """Interrupt the running statement and roll back.
+        """On SQLite, interrupt the running statement and roll back.
 
         Merely closing the connection would wait for the statement, and would keep the locks for as long as a traceback
         references its cursor.
         """
+        if driver is None:
+            return
         # If the handler keeps running after the rollback, it must not write outside the transaction.
         refuse_writes = driver.execute("PRAGMA query_only = ON")
         # Use one task per step, so that all steps are queued in the driver before SQLAlchemy closes the connection.
         for step in (driver.interrupt(), refuse_writes, driver.rollback()):
             self._sqlite_steps.add(asyncio.ensure_future(step))
-
-    def _cancel(self) -> None:
-        """Cancel the task repeatedly (unlike ``asyncio.timeout``), in case a retry loop swallows a cancellation."""
-        self._own_cancellations += 1
-        self._task.cancel()
-        self._timer = self._task.get_loop().call_later(_CANCEL_AGAIN_SECONDS, self._cancel)

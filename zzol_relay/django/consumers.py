@@ -19,7 +19,7 @@ from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.errors import ConfigurationError, UnknownStreamError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.consumer import Consumer, UnknownPolicy, known_types
-from zzol_relay.consumers.tasks.declaration import DEFAULT_CONCURRENCY
+from zzol_relay.consumers.targets import DEFAULT_CONCURRENCY, Handler
 from zzol_relay.consumers.transactions.sequence_check import GapPolicy, ReplayPolicy
 from zzol_relay.django.config import SETTING, alias_of, configs
 from zzol_relay.django.handler_transaction import handler_transaction
@@ -88,7 +88,7 @@ def consumer(
         declared[name] = alias, Consumer(
             name=name,
             stream=source,
-            handler=_WithoutSession(handler, handling.handler),
+            target=Handler(_WithoutSession(handler, handling.handler)),
             types=handling.types,
             versions=dict(versions or {}),
             unknown=unknown,

@@ -20,14 +20,15 @@ from zzol_relay.base.background.callables import is_async_callable, refuse_async
 from zzol_relay.base.config.settings import ENV_PREFIX, Settings, Stream
 from zzol_relay.base.errors import ConfigurationError, UnknownStreamError
 from zzol_relay.base.events.event import Event
-from zzol_relay.consumers.consumer import Handler, timeout_needs_async
+from zzol_relay.consumers.consumer import timeout_needs_async
+from zzol_relay.consumers.targets import HandlerFunction
 from zzol_relay.flask.contexts import in_app_context, session_class_of
 from zzol_relay.flask.lifecycle import DeclaredListener, Lifecycle
 from zzol_relay.outbox.recurring.schedule import new_schedule
 from zzol_relay.outbox.target import Target
 from zzol_relay.subscriptions.subscription import Listener, Loss
 
-H = TypeVar("H", bound=Handler)
+H = TypeVar("H", bound=HandlerFunction)
 F = TypeVar("F", bound=Callable[..., Any])
 L = TypeVar("L", bound=Listener)
 

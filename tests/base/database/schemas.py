@@ -9,7 +9,7 @@ from sqlalchemy import Engine
 from zzol_relay import Settings
 from zzol_relay.base.database.tables import Tables
 
-REVISIONS = ("0001", "0002", "0003", "0004", "0005", "0006", "0007", "0008", "0009", "0010")
+REVISIONS = ("0001", "0002", "0003", "0004", "0005", "0006", "0007", "0008", "0009", "0010", "0011")
 
 
 def settings(**options: object) -> Settings:

@@ -382,6 +382,8 @@ class Tables:
             Column("give_up_error", unicode_name(MAX_ERROR)),
             # Set while a consumer runs a retry. Its process renews the time, so the mark expires if that process dies.
             Column("running_until", utc_datetime()),
+            # For a task that refunds: equal to attempts while no call has succeeded, and -1 once one has.
+            Column("attempts_without_success", Integer),
             self._unique("relay_failure", "event", "event_id", "consumer"),
             self._index("relay_failure", "status", "status", "consumer", "id"),
             self._index("relay_failure", "last", "last_at"),

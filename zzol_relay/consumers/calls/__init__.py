@@ -5,8 +5,8 @@ outcome in the inbox. Because recording comes last, a crash can repeat a call bu
 until its outcome is committed, so a crash repeats only each channel's latest call.
 
 1. ``inbox``: the check and the record.
-2. ``execution``: the base class of tasks and webhooks, which decides whether a call may start, and runs replays.
-3. ``busy_lanes``: makes replays take turns with live calls in the same channel.
+2. ``execution``: the base class of tasks and webhooks, which decides whether a call may start.
+3. ``replays``: attempts a replay. ``busy_lanes`` makes it take turns with live calls in the same channel.
 4. ``rate``: limits the calls of all processes together.
 
 **Only the shard's lease keeps two processes from calling for the same channel,** since no database lock is held. A
@@ -18,7 +18,8 @@ same reason, a shard moves only when it has no calls in flight. Its process hand
    that one slow call doesn't stall them all.
 3. It stops again, and waits much longer. If a call still hasn't finished, it returns to step 2.
 
-After a failover, or without its database, a process gives up the lease even if a task's call is still hanging.
+Replays continue while a move is postponed. After a failover, or without its database, a process gives up the lease even
+if a task's call is still hanging.
 
 **A replay never overlaps a live call in the same channel.** It runs in the process that reads the channel, where the
 two take turns. The replay also locks its dead letter so that it can't be discarded, and its lane in case the shard

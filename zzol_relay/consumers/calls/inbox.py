@@ -7,7 +7,7 @@ import dataclasses
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, TypeVar
 
 from sqlalchemy import Connection
@@ -17,8 +17,8 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.data_loss.bookmark import MAX_UNCHECKED_COMMITS
-from zzol_relay.consumers.scheduling.lane_batches import LaneBatch, LaneResult
-from zzol_relay.consumers.sql.inbox import LaneProgress
+from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
+from zzol_relay.consumers.sql.inbox import LaneHeldError, LaneProgress
 from zzol_relay.consumers.transactions.stores import ConsumerStores
 from zzol_relay.consumers.transactions.transaction import Decoded, Transaction
 
@@ -29,6 +29,8 @@ _DATABASE_THREADS = 2
 _BLOCKED_RETRY_SECONDS = 2.0
 _UNCHECKED_SECONDS = 0.1
 """How long a check for lost commits stays valid for records. No failover is over this quickly."""
+_POSTPONE_SECONDS = 0.25
+_HELD_RETRY_DELAYS = tuple(0.005 * 2**number for number in range(9))
 
 
 @dataclasses.dataclass(slots=True)
@@ -53,6 +55,26 @@ class Part:
     def is_complete(self) -> bool:
         """Whether none of the entries has failed or has to wait."""
         return len(self.result.handled) == len(self.result.batch.entries)
+
+
+def postponed(batch: LaneBatch) -> LaneResult:
+    """Return the result of a batch whose call or record may not start yet. It uses up no attempt."""
+    counted = [one for one in batch.entries if one.needs_counting]
+    return LaneResult(batch, alone=batch.alone, limit=batch.limit, retry_in=_POSTPONE_SECONDS, refunded=counted)
+
+
+async def while_held(result: LaneResult, record: Callable[[], Awaitable[LaneResult]]) -> LaneResult:
+    """Repeat a record for about 2.5 seconds while its lane is locked.
+
+    Once the lane is released, a stop or a handover repeats the call, and most locks are brief. Do this only once for
+    each call, or lanes that stay locked would hold up the others.
+    """
+    for delay in _HELD_RETRY_DELAYS:
+        if result.failure_kind is not FailureKind.HELD:
+            break
+        await asyncio.sleep(delay)
+        result = await record()
+    return result
 
 
 class _EventCollector:
@@ -116,7 +138,7 @@ class CallInbox:
         """Like ``check``, for consecutive batches of each lane. A lane's parts end after the first incomplete one."""
         batches = [batch for series in lanes for batch in series]
         # A task's lone event takes the consumers' fast path, and so starts sooner.
-        is_lone = bool(self._consumer.task) and len(batches) == 1 and not self._database.is_sqlite
+        is_lone = self._consumer.target.calls_each_event and len(batches) == 1 and not self._database.is_sqlite
 
         def read(steps: Steps) -> list[list[Decoded]]:
             if is_lone and (locked := steps.lock_if_next(batches[0])) is not None:
@@ -145,8 +167,19 @@ class CallInbox:
         self._mark_checked(batches, began)
         return checked
 
-    async def record(self, parts: Sequence[Part]) -> bool:
-        """Commit the parts' outcomes together. Return False, and record nothing, if a failover has lost commits.
+    async def record(self, parts: Sequence[Part]) -> list[LaneResult]:
+        """Commit the parts' outcomes, together if possible, and return their results. Locked lanes are left out."""
+        try:
+            is_recorded = await self._record_together(parts)
+        except LaneHeldError:
+            if len(parts) == 1:
+                return [LaneResult(parts[0].batch, FailureKind.HELD, alone=True)]
+            middle = len(parts) // 2
+            return await self.record(parts[:middle]) + await self.record(parts[middle:])
+        return [part.result if is_recorded else postponed(part.batch) for part in parts]
+
+    async def _record_together(self, parts: Sequence[Part]) -> bool:
+        """Return False, and record nothing, if a failover has lost commits.
 
         A new checkpoint would make the channel's earlier events look stale, so a lost dead letter or refund would never
         be made again.
@@ -165,11 +198,13 @@ class CallInbox:
             if any(self._stores.safeguards.is_suspect(part.batch.entries[0]) for part in parts):
                 return False
             self._stores.inbox.write(steps.connection, done)
-            self._stores.retries.store_outcomes(steps.connection, done)
+            steps.pass_on_outcomes(done)
             return True
 
         try:
             is_recorded = await self.run(write)
+        except LaneHeldError:
+            raise
         except Exception:
             self._has_write_failed = True
             raise

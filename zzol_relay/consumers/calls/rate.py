@@ -3,6 +3,8 @@
 Each call spends a token. A process draws tokens only for calls that are ready to start, and they expire, so it can't
 save them up for a burst. If the bucket is empty, it reserves the next few tokens and sleeps until they are due, so that
 processes take turns.
+
+A token is passed around as the ``time.monotonic()`` value at which it expires, and 0 stands for none.
 """
 
 from __future__ import annotations
@@ -24,8 +26,9 @@ _RATE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)/([smh])")
 _UNIT_SECONDS = {"s": 1, "m": 60, "h": 3600}
 _MAX_WAIT_SECONDS = 1.0
 """How far ahead tokens can be reserved. A process that stops loses its reservation."""
+_MIN_TOKEN_SECONDS = 0.1
 _TOKEN_SECONDS = 0.5
-"""How long a token stays valid. This leaves time to repeat a check that has expired while waiting for the token."""
+"""Within these limits, a token is valid until two more are due. Otherwise a stall would lead to a burst."""
 _REPORT_SECONDS = 10.0
 
 
@@ -45,10 +48,15 @@ class RateLimit:
     def __init__(self, bucket: TokenBucket | None = None) -> None:
         self.is_wanted = asyncio.Event()
         """Set from when a live call has found no token until ``refill`` gets one."""
+        self.free_token = math.inf if bucket is None else 0.0
+        """The token that a call has without drawing one."""
         self._bucket = bucket
+        self._lifetime = _TOKEN_SECONDS
+        if bucket is not None:
+            self._lifetime = min(max(_MIN_TOKEN_SECONDS, 2 / bucket.per_second), _TOKEN_SECONDS)
         self._drawing = asyncio.Lock()
         self._tokens = 0
-        self._expires_at = 0.0
+        self._expires_at = self.free_token
         self._limited_at = -math.inf
 
     @property
@@ -56,23 +64,31 @@ class RateLimit:
         """Whether calls have recently had to wait because the bucket was empty."""
         return time.monotonic() - self._limited_at < _REPORT_SECONDS
 
-    def spend(self) -> bool:
+    @property
+    def outlasts_check(self) -> bool:
+        """Whether a token leaves time to check an event. If not, the check must not wait for the token."""
+        return self._lifetime >= _TOKEN_SECONDS
+
+    def spend(self) -> float:
         """Spend one of the tokens that were drawn for live calls. If there is none, set ``is_wanted``."""
         if not self._has_token():
             self.is_wanted.set()
-            return False
+            return 0.0
         self._tokens -= 1
-        return True
+        return self._expires_at
 
-    def give_back(self) -> None:
+    def give_back(self, token: float) -> None:
         """Undo ``spend``, because no call was needed."""
-        self._tokens += 1
+        if time.monotonic() < token:
+            self._tokens += 1
 
     async def try_take(self) -> bool:
-        """Like ``spend``, but first draw a token if the bucket has one."""
-        if not self._has_token() and not self._drawing.locked():
+        """Like ``spend``, but first draw a token if the bucket has one, or soon will."""
+        if not self._has_token() and not self.outlasts_check:
+            await self._stock(1, _MAX_WAIT_SECONDS)
+        elif not self._has_token() and not self._drawing.locked():
             await self._stock(1, max_wait=0.0)
-        return self.spend()
+        return bool(self.spend())
 
     async def refill(self, count: int) -> None:
         """If a token is wanted, wait until this process has one, drawing up to ``count``."""
@@ -80,8 +96,8 @@ class RateLimit:
             await self._stock(count, _MAX_WAIT_SECONDS)
         self.is_wanted.clear()
 
-    async def take(self, is_needed: Callable[[], bool] = lambda: True) -> bool:
-        """Wait for a token and spend it. Return False as soon as ``is_needed()`` does.
+    async def take(self, is_needed: Callable[[], bool] = lambda: True) -> float:
+        """Wait for a token and spend it. Return none as soon as ``is_needed()`` is False.
 
         This draws its own token, or replays would use up those that live calls have waited for.
         """
@@ -89,7 +105,11 @@ class RateLimit:
         while not has_token and is_needed():
             async with self._drawing:
                 has_token = is_needed() and await self._draw(1, _MAX_WAIT_SECONDS) > 0
-        return has_token and is_needed()
+        return time.monotonic() + self._lifetime if has_token and is_needed() else 0.0
+
+    async def renew(self, token: float, is_needed: Callable[[], bool]) -> bool:
+        """Replace a spent token that has expired before its call. Return False as soon as ``is_needed()`` does."""
+        return is_needed() if time.monotonic() < token else bool(await self.take(is_needed))
 
     def close(self) -> None:
         if self._bucket is not None:
@@ -104,7 +124,7 @@ class RateLimit:
                 drawn = await self._draw(count, max_wait)
                 # A token may have been given back meanwhile.
                 self._tokens = drawn + (self._tokens if self._has_token() else 0)
-                self._expires_at = time.monotonic() + _TOKEN_SECONDS
+                self._expires_at = time.monotonic() + self._lifetime
 
     async def _draw(self, count: int, max_wait: float) -> int:
         """Try once to get tokens, which takes up to ``max_wait`` seconds. Return their number."""

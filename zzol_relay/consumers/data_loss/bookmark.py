@@ -120,7 +120,8 @@ class Bookmark:
         self._thread = ThreadPool("bookmark")
         # Concurrent commits can return in any order, so the last one we see may not be the last one the database made.
         # Keep enough events to cover every commit that overlapped it.
-        self._max_events = 2 * (settings.consumer_concurrency + 1) + (MAX_UNCHECKED_COMMITS if consumer.task else 0)
+        unchecked = MAX_UNCHECKED_COMMITS if consumer.target.calls_each_event else 0
+        self._max_events = 2 * (settings.consumer_concurrency + 1) + unchecked
         # The watermark must expire in Redis before cleanup deletes the rows it refers to, which would look like a loss.
         self._lifetime = min(settings.inbox_retention, settings.checkpoint_retention) / 2
         self._uncommitted: dict[str, tuple[uuid.UUID, bool]] = {}

@@ -16,8 +16,9 @@ from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.deployment.sql.heartbeat import Failing
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.failures.operator_actions import OperatorActions
+from zzol_relay.consumers.failures.stops import ended_by_stop
 from zzol_relay.consumers.redis.group import Received
-from zzol_relay.consumers.scheduling.lane_state import EntryKey, key_of
+from zzol_relay.consumers.scheduling.lane_state import EntryKey, ResumedRetry, key_of
 from zzol_relay.consumers.scheduling.lanes import lane_of, own_lane_of
 from zzol_relay.consumers.transactions.stores import ConsumerStores
 
@@ -43,6 +44,7 @@ class Backoffs:
         self.are_held = context.holds_backoffs
         self._lanes = context.lanes
         self._failures = stores.failures
+        self._groups = stores.groups
         self._actions = OperatorActions(stores.dead_letters)
         self._thread = ThreadPool("backoffs")
         self._waits: dict[EntryKey, _Wait] = {}
@@ -83,8 +85,8 @@ class Backoffs:
         new = {wait.lane: delays[wait.failing.event_id] for wait in waits}
         self._lanes.reschedule({lane: HELD_SECONDS if delay is None else delay for lane, delay in new.items()})
 
-    async def resume(self, taken_over: Sequence[Received]) -> dict[str, float]:
-        """Return the seconds left to wait, by entry ID, for events that waited in another process or entry.
+    async def resume(self, taken_over: Sequence[Received]) -> dict[str, ResumedRetry]:
+        """Return the retries, by entry ID, of the events that waited in another process or entry.
 
         Only a failed attempt keeps its time. Other waits end now, since the restart may have removed their cause.
         """
@@ -93,7 +95,9 @@ class Backoffs:
             return {}
         stored = await self._thread.run(self._failures.retries, self._consumer.name, dict(events))
         waiting = {(wait.lane, wait.failing.event_id) for wait in self._current()} if stored else set()
-        delays = {}
+        marked = [one for event_id, one in events if event_id in stored and stored[event_id].was_running]
+        stopped = await ended_by_stop(self._groups[marked[0].key], marked) if marked else ()
+        retries = {}
         for event_id, received in events:
             lane = lane_of(self._consumer.stream.name, received)
             place = (own_lane_of(lane, received), _event_or_entry_id(received))
@@ -101,12 +105,14 @@ class Backoffs:
             if (retry := stored.get(event_id)) is None or place in waiting:
                 continue
             waiting.add(place)
-            delays[received.id] = retry.due_in if retry.used_attempt else 0.0
+            delay = retry.due_in if retry.used_attempt else 0.0
             if self.are_held():
-                delays[received.id] = HELD_SECONDS
-            if delays[received.id]:
+                delay = HELD_SECONDS
+            # Only a crash or a stop leaves a retry's mark behind.
+            retries[received.id] = ResumedRetry(delay, has_returned=not retry.was_running or received.id in stopped)
+            if delay:
                 self._add(lane, received, max(1, received.deliveries - 1), _first_line(retry.error), is_postponed=False)
-        return delays
+        return retries
 
     async def poll(self) -> None:
         """End the backoff of events that an operator has retried or discarded."""
@@ -150,8 +156,7 @@ def _first_line(error: str) -> str:
 
 
 def _event_or_entry_id(received: Received) -> str:
-    event_id = received.entry.event_id if received.entry is not None else ""
-    return event_id or received.id
+    return received.event_id or received.id
 
 
 def _uuid_or_none(text: str) -> uuid.UUID | None:

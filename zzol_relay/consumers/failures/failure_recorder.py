@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import dataclasses
+import itertools
 import uuid
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.database.connections.errors import is_outage, log_failure
 from zzol_relay.base.database.failed_attempts import (
     BACKEND_OUTAGE,
+    FREE_ERRORS,
+    USED_ATTEMPT,
     WAITS_FOR_RELEASE,
     WAITS_FOR_VERSION,
+    CallHistory,
     FailedAttempt,
+    Success,
     Wait,
 )
+from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting.error_report import MAX_ERROR, ErrorReport, redacted_reason, report_error, safe_str
 from zzol_relay.base.retry_policy import RetryLater
@@ -25,9 +33,12 @@ from zzol_relay.consumers.failures.transient_errors import is_unavailable
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.sql.dead_letter_queue import Replay
 from zzol_relay.consumers.transactions.stores import ConsumerStores
-from zzol_relay.consumers.transactions.transaction import decode_or_none
+from zzol_relay.consumers.transactions.transaction import decode_or_none, entry_from_dead_letter
 
 _log = get_logger("zzol_relay.consumer")
+
+_MAX_SUCCESSES_PER_WRITE = 100
+_UNRECORDED = ErrorReport("RelayError: the call succeeded, but its outcome could not be recorded yet")
 
 
 class FailureRecorder:
@@ -40,6 +51,10 @@ class FailureRecorder:
         self._attempts: Combiner[FailedAttempt, bool] = Combiner(
             lambda attempts: self._threads.run(stores.failures.record, consumer.name, attempts), threads
         )
+        self._successes: dict[str, Received] = {}
+        """By event ID, the successful calls of a task that refunds, until their success is stored."""
+        self._failing_callbacks: set[str] = set()
+        self._has_successes = asyncio.Event()
 
     async def record(
         self,
@@ -54,12 +69,10 @@ class FailureRecorder:
             report = error if isinstance(error, ErrorReport) else self.report(received, error)
             if is_backend_outage:
                 # The discard operation looks for this suffix, so append it after redacting and truncating the text.
-                text = report.text[: MAX_ERROR - len(BACKEND_OUTAGE)] + BACKEND_OUTAGE
-                report = dataclasses.replace(report, text=text)
+                report = _ending_with(report, BACKEND_OUTAGE)
             return await self._store(received, report, retry_in)
         except Exception as problem:
-            event_id = "" if received.entry is None else received.entry.event_id
-            log_failure(_log, "could not record a failed attempt in the database", problem, event_id=event_id)
+            log_failure(_log, "could not record a failed attempt in the database", problem, event_id=received.event_id)
             return True
 
     async def record_outage(self, received: Received, error: Exception, retry_in: float) -> bool:
@@ -96,12 +109,53 @@ class FailureRecorder:
         """See ``stops_if_interrupted``."""
         return await stops_if_interrupted(self._stores.groups[received.key], received)
 
-    async def begin_giving_up(self, received: Received, error: str) -> str | None:
-        """Store the decision to give up, and return its error text. Return None if the entry isn't a valid event."""
+    async def begin_giving_up(self, received: Received, error: str) -> CallHistory | None:
+        """See ``FailedAttempts.begin_giving_up``. Return None if the entry isn't a valid event."""
         attempt = self._attempt(received, ErrorReport(error), None)
         if attempt is None:
             return None
+        if attempt.success is Success.SOME:
+            return CallHistory(Success.SOME)
         return await self._threads.run(self._stores.failures.begin_giving_up, self._consumer.name, attempt)
+
+    async def history(self, dead: Replay) -> CallHistory:
+        if dead.event_id is None:
+            return CallHistory()
+        is_unstored = entry_from_dead_letter(dead).event_id in self._successes
+        stored = await self._threads.run(self._stores.failures.history, self._consumer.name, dead.event_id)
+        return dataclasses.replace(stored, success=Success.SOME) if is_unstored else stored
+
+    async def error_of(self, dead: Replay) -> str:
+        return await self._threads.run(self._stores.dead_letters.error_of, dead)
+
+    @contextlib.contextmanager
+    def after_success(self, received: Received) -> Iterator[None]:
+        """Store the failures in this block together with the fact that the event's call has succeeded."""
+        self._failing_callbacks.add(received.event_id)
+        try:
+            yield
+        finally:
+            self._failing_callbacks.discard(received.event_id)
+
+    def store_success_soon(self, received: Received) -> None:
+        """Keep an event from ever being refunded, because its call has succeeded although it wasn't recorded."""
+        if self._consumer.refunds_calls:
+            self._successes[received.event_id] = received
+            self._has_successes.set()
+
+    async def keep_storing_successes(self) -> None:
+        while True:
+            await self._has_successes.wait()
+            await self.store_successes()
+            self._has_successes.clear()
+
+    async def store_successes(self) -> None:
+        while some := dict(itertools.islice(self._successes.items(), _MAX_SUCCESSES_PER_WRITE)):
+            attempts = [self._attempt(received, _UNRECORDED, None) for received in some.values()]
+            store = self._stores.failures.store_successes
+            await self._threads.run(store, self._consumer.name, list(filter(None, attempts)))
+            for event_id in some:
+                del self._successes[event_id]
 
     async def put_back(self, dead: Replay, text: str) -> None:
         """Turn a failed replay back into a dead letter."""
@@ -149,7 +203,21 @@ class FailureRecorder:
             event_type=event.type,
             error=report,
             retry_in=retry_in,
+            success=self._success_of(received, event),
         )
+
+    def _success_of(self, received: Received, event: InboundEvent) -> Success | None:
+        if not self._consumer.refunds_calls:
+            return None
+        if received.event_id in self._successes or received.event_id in self._failing_callbacks:
+            return Success.SOME
+        # An event that comes again may have had calls whose row is gone.
+        return Success.UNKNOWN if received.is_replay or event.replayed else Success.NONE
+
+    def failed_attempt(self, received: Received, error: Exception) -> ErrorReport:
+        """Like ``report``, for an error that uses an attempt even if its type usually means a wait."""
+        report = self.report(received, error)
+        return _ending_with(report, USED_ATTEMPT) if report.text.startswith(FREE_ERRORS) else report
 
     def report(self, received: Received, error: Exception) -> ErrorReport:
         """Describe the error, with the event's data redacted."""
@@ -157,7 +225,7 @@ class FailureRecorder:
         reasons = (WAITS_FOR_RELEASE, WAITS_FOR_VERSION)
         waits_for_release = isinstance(error, RetryLater) and safe_str(error).startswith(reasons)
         data = None if waits_for_release else self.data(received)
-        report = report_error(error, data, self._consumer.package, self._consumer.function)
+        report = report_error(error, data, self._consumer.package, self._consumer.target.function)
         if not isinstance(error, RetryLater):
             return report
         if error.reason or error.__cause__ is None:
@@ -166,3 +234,7 @@ class FailureRecorder:
         else:
             reason = report_error(error.__cause__, data).text
         return dataclasses.replace(report, text=Wait.ASKED.prefix(reason))
+
+
+def _ending_with(report: ErrorReport, suffix: str) -> ErrorReport:
+    return dataclasses.replace(report, text=report.text[: MAX_ERROR - len(suffix)] + suffix)

@@ -10,15 +10,20 @@ markers outlive a transaction that doesn't commit:
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple, TypeVar
 
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.consumer import GiveUpCallback
 from zzol_relay.consumers.failures.unfinished_calls import MAX_UNFINISHED_CALLS, UnfinishedCalls
+from zzol_relay.consumers.handler_calls import HandlerCalls
 from zzol_relay.consumers.monitoring.handler_span import HandlerSpan, SpanOf
-from zzol_relay.consumers.scheduling.lane_batches import LaneBatch, LaneResult
+from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.transactions.adapter import TransactionAdapter
+from zzol_relay.consumers.transactions.transaction import Transaction
+
+T = TypeVar("T")
 
 
 class CallbackFailure(NamedTuple):
@@ -39,29 +44,31 @@ class GiveUpCall:
         self._unfinished = unfinished
         self._span_of = span_of
 
-    async def run(self, batch: LaneBatch, error: str) -> LaneResult | CallbackFailure:
-        """Give up on the batch's only entry. ``error`` is the text of its stored error."""
-        (received,) = batch.entries
-        assert received.entry is not None
-        marker = f"give-up-{received.entry.event_id}"
-        outcome: LaneResult | CallbackFailure
+    async def run(
+        self, received: Received, error: str, work: Callable[[Transaction[HandlerCalls]], T]
+    ) -> T | CallbackFailure:
+        """Run ``work`` in a transaction whose handler is the callback. ``error`` is the event's stored error."""
+        marker = f"give-up-{received.event_id}"
+        outcome: T | CallbackFailure
         if (unfinished := await self._unfinished.begin(marker)) >= MAX_UNFINISHED_CALLS:
             crashed = RelayError(f"begun {unfinished} times and never finished: does it end the process?")
             outcome = CallbackFailure(crashed, has_begun=False)
         else:
-            outcome = await self._adapter.run(self._transact, batch, error)
+            outcome = await self._adapter.run(lambda: self._transact(received, error, work))
         # A call canceled by a shutdown never gets here, so it keeps its marker and counts as unfinished.
         await self._unfinished.end(marker)
         return outcome
 
-    def _transact(self, batch: LaneBatch, error: str) -> LaneResult | CallbackFailure:
+    def _transact(
+        self, received: Received, error: str, work: Callable[[Transaction[HandlerCalls]], T]
+    ) -> T | CallbackFailure:
         def call(session: Any, event: InboundEvent) -> Any:
             return self._callback(session, event, error)
 
         span = HandlerSpan(self._span_of)
         try:
-            with self._adapter.begin(span, call) as transaction:
-                result = transaction.give_up(batch, error)
+            with self._adapter.begin(span, call, is_replay=received.is_replay) as transaction:
+                result = work(transaction)
                 transaction.finish()
         except Exception as problem:
             return CallbackFailure(problem, span.has_begun)

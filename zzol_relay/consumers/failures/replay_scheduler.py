@@ -1,4 +1,4 @@
-"""Run a handler's or a webhook's replays in several channels at once, each channel in order."""
+"""Run a consumer's replays in several channels at once, each channel in order."""
 
 from __future__ import annotations
 
@@ -38,11 +38,12 @@ class ReplayScheduler:
         queue: ReplayQueue,
         *,
         concurrency: int,
+        batch_size: Callable[[], int],
         read_page: Callable[[int], Awaitable[list[PendingReplay]]],
         end_round: Callable[[], Awaitable[None]],
     ) -> None:
         self.lanes = ReplayLanes(queue)
-        self.batch_size = 1
+        self._batch_size = batch_size
         self._consumer = consumer
         self._task_name = f"zzol-relay-consumer {consumer} replay"
         self._queue = queue
@@ -85,7 +86,7 @@ class ReplayScheduler:
         while is_active():
             if not await self._read_ahead():
                 return False
-            while len(self._running) < self._concurrency and (batch := self.lanes.take(self.batch_size)):
+            while len(self._running) < self._concurrency and (batch := self.lanes.take(self._batch_size())):
                 self._running[start_task(run(batch), name=self._task_name)] = batch
             if self._running:
                 timeout = 0 if self._is_starved and self._wants_page() else _POLL_SECONDS

@@ -25,3 +25,9 @@ async def stops_if_interrupted(group: Group, received: Received) -> int:
     """Return the number of stops that interrupted the entry, or 0 unless one of them used up its previous attempt."""
     (stops,) = await group.stops([received])
     return len(stops) if len(stops) > _MAX_REFUNDS and stops[-1] == received.deliveries - 1 else 0
+
+
+async def ended_by_stop(group: Group, entries: Sequence[Received]) -> set[str]:
+    """Return the IDs of the entries whose last attempt was interrupted by a stop, and given back."""
+    stops = await group.stops(entries)
+    return {one.id for one, numbers in zip(entries, stops, strict=True) if numbers[-1:] == [one.deliveries]}

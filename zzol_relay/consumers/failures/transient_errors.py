@@ -20,12 +20,19 @@ def is_unavailable(error: BaseException, *, has_begun: bool = True) -> bool:
     return is_outage(error) or is_missing_table(error) or isinstance(error, BrokerUnavailableError)
 
 
-def transient_member(group: ExceptionGroup[Exception]) -> Exception | None:
+def may_be_free(error: BaseException, *, is_from_call: bool) -> bool:
+    """Return False if the error uses an attempt whatever it says. No rollback undoes the call of a task's function."""
+    return not is_from_call or isinstance(error, RetryLater)
+
+
+def transient_member(group: ExceptionGroup[Exception], *, is_from_call: bool = False) -> Exception | None:
     """Return the exception in ``group`` that determines the retry delay, or None unless all of them are transient."""
     waits: list[RetryLater] = []
     outages: list[Exception] = []
     conflicts: list[Exception] = []
     for error in _errors_in(group):
+        if not may_be_free(error, is_from_call=is_from_call):
+            return None
         if isinstance(error, RetryLater):
             waits.append(error)
         elif is_unavailable(error):

@@ -70,9 +70,13 @@ class UnfinishedCalls:
 
 
 class UnfinishedReplays:
-    """Keeps one consumer's markers. Only ``begin`` and ``end_later`` may be called from another thread."""
+    """Keeps one consumer's markers. Only ``begin`` and ``end_later`` may be called from another thread.
 
-    def __init__(self, calls: UnfinishedCalls) -> None:
+    ``can_crash`` is False for a webhook, which runs no application code and so needs no markers.
+    """
+
+    def __init__(self, calls: UnfinishedCalls, *, can_crash: bool = True) -> None:
+        self._can_crash = can_crash
         self._calls = calls
         self._suspects: deque[str] = deque(maxlen=_MAX_SUSPECTS)
         self._committed: deque[str] = deque()
@@ -84,7 +88,7 @@ class UnfinishedReplays:
 
         The caller must hold the dead letters' locks, to exclude concurrent attempts.
         """
-        begin = self._begin(replays, is_alone=is_alone)
+        begin = self.mark(replays, is_alone=is_alone)
         if is_on_loop:
             await_(begin)
             return
@@ -93,16 +97,19 @@ class UnfinishedReplays:
 
     def end_later(self, replays: Sequence[Replay], *, is_alone: bool) -> None:
         """Clear the markers on the next ``begin`` or ``flush``. Committed replays won't run again, so they can wait."""
-        self._committed.extend(_markers(replays, is_alone=is_alone))
+        self._committed.extend(self._markers(replays, is_alone=is_alone))
 
     async def flush(self) -> None:
         await self._calls.end(*self._take_committed())
 
     async def end(self, replays: Sequence[Replay], *, is_alone: bool) -> None:
-        await self._calls.end(*_markers(replays, is_alone=is_alone))
+        await self._calls.end(*self._markers(replays, is_alone=is_alone))
 
-    async def _begin(self, replays: Sequence[Replay], *, is_alone: bool) -> None:
-        left = await self._calls.begin_all(_markers(replays, is_alone=is_alone), self._take_committed())
+    async def mark(self, replays: Sequence[Replay], *, is_alone: bool) -> None:
+        """Like ``begin``, for a coroutine."""
+        if not self._can_crash:
+            return
+        left = await self._calls.begin_all(self._markers(replays, is_alone=is_alone), self._take_committed())
         suspects = [dead for dead in replays if left.get(_running(dead))]
         if suspects and not (is_alone and _running(suspects[0]) in self._suspects):
             self._suspects.extend(map(_running, suspects))
@@ -113,9 +120,10 @@ class UnfinishedReplays:
     def _take_committed(self) -> list[str]:
         return [self._committed.popleft() for _ in range(len(self._committed))]
 
-
-def _markers(replays: Sequence[Replay], *, is_alone: bool) -> list[str]:
-    return [*map(_running, replays), *map(_alone, replays if is_alone else ())]
+    def _markers(self, replays: Sequence[Replay], *, is_alone: bool) -> list[str]:
+        if not self._can_crash:
+            return []
+        return [*map(_running, replays), *map(_alone, replays if is_alone else ())]
 
 
 def _running(dead: Replay) -> str:

@@ -15,7 +15,7 @@ class TokenBucket:
 
     def __init__(self, settings: Settings, key: str, name: str, per_second: float) -> None:
         self._key = ShardKeys(key).rate(name)
-        self._per_second = per_second
+        self.per_second = per_second
         self._client = AsyncClient(settings.redis_url, timeout=settings.redis_timeout, key=key)
 
     async def draw(self, count: int, max_wait: float) -> tuple[int, float]:
@@ -23,7 +23,7 @@ class TokenBucket:
 
         None are drawn if that wait would be longer than ``max_wait``.
         """
-        arguments = (repr(self._per_second), count, repr(max_wait))
+        arguments = (repr(self.per_second), count, repr(max_wait))
         ((tokens, microseconds),) = await self._client.execute(("EVAL", _DRAW, 1, self._key, *arguments))
         return tokens, microseconds / 1e6
 

@@ -3,8 +3,8 @@
 A crash uses up an attempt for every running event. If the same events ran together after each restart, the healthy ones
 would become dead letters along with the one that kills the process.
 
-A *suspect* is an entry that this process took over after several deliveries, and for which no handler call has finished
-in this process yet. Suspects wait only for each other; other events keep running.
+A *suspect* is an entry that this process took over after several deliveries, unless its last attempt is known to have
+ended in a failure or a graceful stop. Suspects wait only for each other; other events keep running.
 """
 
 from __future__ import annotations

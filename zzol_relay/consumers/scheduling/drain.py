@@ -33,6 +33,11 @@ class ShardDrain:
     def was_postponed(self) -> bool:
         return self._timeout > _TIMEOUT_SECONDS
 
+    @property
+    def is_postponed(self) -> bool:
+        """Whether the handover waits for slow requests, as of the last ``poll``."""
+        return bool(self._slow)
+
     async def attempt(self, report_alive: Callable[[], None], is_due: Callable[[], bool]) -> bool:
         """Try to drain the shard while the handover ``is_due()``. Return False if it must be postponed.
 
@@ -55,7 +60,7 @@ class ShardDrain:
         if self._slow and (ended := self._slow - self._lanes.running(self._key)):
             self._slow -= ended
             self._suspend_slow()
-        return bool(self._slow)
+        return self.is_postponed
 
     def reset(self) -> None:
         self._timeout = _TIMEOUT_SECONDS

@@ -26,11 +26,12 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import threading
-from collections.abc import Callable, Container, Iterable, Mapping
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.consumers.redis.group import Received
-from zzol_relay.consumers.scheduling.lane_state import EntryKey, Lane, QueuedEntry, key_of
+from zzol_relay.consumers.scheduling.lane_state import EntryKey, Lane, QueuedEntry, ResumedRetry, key_of
 
 _IDS_PER_ENTRY = 20
 """The capacity for IDs beyond each lane's first, as a multiple of the capacity for full entries."""
@@ -40,16 +41,17 @@ MAX_LANES = 200_000
 class LaneBuffer:
     """Keeps about ``capacity`` entries in memory, and up to ``depth`` per lane.
 
-    The scheduler owns ``lanes``, ``retrying`` (the lanes whose backoff has just ended) and the ``lock`` that guards
-    them. ``on_refill`` is called with the lock held to tell the scheduler that a lane was refilled, and ``has_work`` to
-    ask whether any lane is queued or deferred. Only ``holds`` and ``lane_count_if_full`` may be used outside the event
-    loop's thread.
+    The scheduler owns ``lanes``, ``retrying`` (the lanes whose backoff has just ended), ``in_retry_slots`` and the
+    ``lock`` that guards them. ``on_refill`` is called with the lock held to tell the scheduler that a lane was
+    refilled, and ``has_work`` to ask whether any lane is queued or deferred. Only ``holds`` and ``lane_count_if_full``
+    may be used outside the event loop's thread.
     """
 
     def __init__(
         self,
         lanes: Mapping[str, Lane],
-        retrying: Container[str],
+        retrying: Collection[str],
+        in_retry_slots: Collection[str],
         lock: threading.Lock,
         *,
         on_refill: Callable[[Lane], None],
@@ -59,6 +61,7 @@ class LaneBuffer:
     ) -> None:
         self._lanes = lanes
         self._retrying = retrying
+        self._in_retry_slots = in_retry_slots
         self._lock = lock
         self._on_refill = on_refill
         self._has_work = has_work
@@ -105,6 +108,8 @@ class LaneBuffer:
         with self._lock:
             names = self._to_load.get(stream_key, {})
             available = self._capacity - self._loaded
+            if retries := self._due_retries(stream_key):
+                return retries
             if available <= 0 and self._has_work():
                 return found
             outdated = []
@@ -204,13 +209,15 @@ class LaneBuffer:
 
     # The scheduler calls the following methods, with the lock held.
 
-    def add(self, lane: Lane, received: Received, due_at: float | None) -> None:
+    def add(self, lane: Lane, received: Received, retry: ResumedRetry | None) -> None:
         """Add an entry at the end of the lane, in the first tier that has capacity."""
         if lane.spilled or not self._has_capacity(lane):
             lane.spill(received)
-        else:
-            self._append(lane, received)
-            lane.items[-1].due_at = due_at
+            return
+        self._append(lane, received)
+        if retry is not None:
+            lane.items[-1].due_at = time.monotonic() + retry.delay
+            lane.items[-1].has_returned = retry.has_returned
 
     def request_refill(self, lane: Lane) -> None:
         """Register the lane with ``to_load`` or ``to_find`` if it is running low on entries."""
@@ -246,6 +253,16 @@ class LaneBuffer:
         if item.loaded:
             self._loaded -= 1
         self._held.discard(key_of(item.received))
+
+    def _due_retries(self, stream_key: str) -> dict[str, list[str]]:
+        """Return the first entries that due retries lack. They may exceed the capacity, which a backlog keeps full."""
+        wanted = self._to_load.get(stream_key)
+        if not wanted or self._loaded + self._depth > 2 * self._capacity:
+            return {}
+        lanes = [self._lanes[name] for name in (*self._retrying, *self._in_retry_slots) if name in wanted]
+        firsts = {lane.name: lane.items[0] for lane in lanes if lane.items and not lane.delayed}
+        missing = {name: item.received for name, item in firsts.items() if not item.loaded}
+        return {name: [one.id] for name, one in missing.items() if one.key == stream_key}
 
     def _make_room_for(self, lane: Lane) -> bool:
         """Evict all idle entries and return True if the lane lacks only its first entry, and no other lane can run.

@@ -8,6 +8,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.consumers.redis.group import Received
@@ -24,6 +25,13 @@ def key_of(received: Received) -> EntryKey:
     return (received.key, received.id)
 
 
+class ResumedRetry(NamedTuple):
+    """An entry that was waiting in another process. See ``QueuedEntry.has_returned``."""
+
+    delay: float
+    has_returned: bool = False
+
+
 @dataclasses.dataclass(slots=True)
 class QueuedEntry:
     """An entry in a lane. If ``loaded`` is False, ``received`` has the entry's ID but not its content."""
@@ -33,7 +41,9 @@ class QueuedEntry:
     was_taken: bool = False
     waiting_since: float | None = None
     has_returned: bool = False
-    """The handler raised an exception for this entry without crashing this process, so it isn't a crash suspect."""
+    """The entry's last attempt ended without a crash, in this process or another, so it isn't a crash suspect."""
+    is_overdue: bool = False
+    """Its running call has exceeded the timeout, so a stop or a handover doesn't give the attempt back."""
     due_at: float | None = None
     """When a retry that another process scheduled is due. The lane begins that backoff once the entry is first."""
 

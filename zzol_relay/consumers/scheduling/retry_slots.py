@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 from collections import deque
+from collections.abc import Collection
 from enum import Enum, auto
 from typing import Generic, TypeVar
 
@@ -39,6 +40,10 @@ class RetrySlots(Generic[L]):
             if retry is RetryKind.SLOW:
                 self._slow.add(name)
         return name in self._taken
+
+    @property
+    def holders(self) -> Collection[str]:
+        return self._taken
 
     def free(self, name: str) -> bool:
         """Release the lane's slot. Return False if it had none."""

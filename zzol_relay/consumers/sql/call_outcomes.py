@@ -1,4 +1,4 @@
-"""Write the outcomes of many calls to MySQL in two statements.
+"""Write the outcomes of many calls to MySQL in three statements.
 
 These are raw SQL, because SQLAlchemy would compile a statement with many rows anew each time, which takes far longer
 than running it.
@@ -16,6 +16,15 @@ from zzol_relay.base.database.connections.errors import error_code
 from zzol_relay.consumers.sql.driver import literal, write_on_driver
 
 _ER_DUP_ENTRY = 1062
+
+
+def lock_checkpoints(connection: Connection, table: str, consumer: str, lanes: Iterable[str]) -> None:
+    """Lock the lanes' checkpoints, or fail at once. An upsert would wait, and hold up the other lanes' records."""
+    write_on_driver(
+        connection,
+        f"SELECT COUNT(*) FROM {table} FORCE INDEX (PRIMARY) WHERE consumer = {literal(consumer)}"  # noqa: S608
+        f" AND channel IN ({','.join(map(literal, lanes))}) FOR UPDATE NOWAIT",
+    )
 
 
 def raise_checkpoints(connection: Connection, table: str, consumer: str, lanes: Iterable[tuple[str, int, int]]) -> None:

@@ -21,7 +21,7 @@ from zzol_relay.base.database.connections.binary_values import bytes_safe
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import is_denied
 from zzol_relay.base.database.dialect import ALL_ROWS, utc_now
-from zzol_relay.base.database.job_items import Outcome, consumer_replay, end_waits, next_retry
+from zzol_relay.base.database.job_items import OF_INBOX_OUTCOME, Outcome, consumer_replay, end_waits, next_retry
 from zzol_relay.base.database.last_applied import is_overtaken
 from zzol_relay.base.database.sqlalchemy_private import is_observed
 from zzol_relay.base.database.tables import Tables
@@ -129,7 +129,7 @@ class _ReplayStatements:
         # Match the replay count too, because an operator may have replayed the dead letter again since we read it.
         is_same_replay = (of_rows, c.status == "PENDING", c.replays == bindparam("replay"))
         end_replay = update_by_key(table).where(*is_same_replay).values(updated_at=utc_now())
-        self.finish = end_replay.values(status="DONE")
+        self.finish = {status: end_replay.values(status=status) for status in ("DONE", "COMPENSATED")}
         self.put_back = end_replay.values(status="DEAD_LETTER")
 
 
@@ -138,7 +138,7 @@ class DeadLetterQueue:
 
     A dead letter starts with the status DEAD_LETTER, and becomes PENDING when an operator replays it. The consumer then
     handles it again, and sets the status to DONE on success or back to DEAD_LETTER on failure. A dead letter that
-    ``on_give_up`` has resolved has the status COMPENSATED from the start.
+    ``on_give_up`` has resolved has the status COMPENSATED.
     """
 
     def __init__(self, database: Database) -> None:
@@ -203,6 +203,10 @@ class DeadLetterQueue:
 
     def is_pending(self, connection: Connection, replay: PendingReplay) -> bool:
         return bool(connection.scalar(select(self._t.c.status).filter_by(id=replay.id)) == "PENDING")
+
+    def error_of(self, dead: Replay) -> str:
+        rows = self._db.read("inbox_replay", select(self._t.c.last_error).filter_by(id=dead.id))
+        return (rows[0].last_error or "") if rows else ""
 
     def latest_actions(self) -> list[int]:
         """Return the newest audit log IDs. Every replay, retry and discard adds a row as part of its transaction."""
@@ -276,7 +280,25 @@ class DeadLetterQueue:
         for dead, outcome in replays:
             alike[outcome, dead.replays].append(dead)
         for (outcome, _), letters in alike.items():
-            self._end(connection, letters, outcome, self._statements.finish)
+            self._end(connection, letters, outcome, self._statements.finish[_status_after(outcome)])
+
+    def close_open(self, connection: Connection, consumer: str, outcomes: Mapping[uuid.UUID, str]) -> None:
+        """Close the dead letters of live events that have these final inbox outcomes now.
+
+        This skips a locked letter, because its replay may be waiting for our lane. The replay then closes it.
+        """
+        t = self._t
+        is_open = t.c.status.in_(OPEN)
+        of_events = t.c.event_id.in_([event_id.bytes for event_id in outcomes])
+        found = select(t.c.id).where(of_events, t.c.consumer == consumer, is_open).limit(ALL_ROWS)
+        for row_id in bytes_safe(connection).execute(force_index(found, t, f"ix_{t.name}_event")).scalars().all():
+            chosen = select(t.c.event_id, t.c.replays).where(t.c.id == row_id, is_open)
+            letter = bytes_safe(connection).execute(chosen.with_for_update(skip_locked=True)).first()
+            if letter is not None:
+                outcome = OF_INBOX_OUTCOME[outcomes[uuid.UUID(bytes=bytes(letter.event_id))]]
+                closed = update_by_key(t).values(status=_status_after(outcome), updated_at=utc_now())
+                connection.execute(closed.where(t.c.id == row_id))
+                end_waits(connection, self._db.tables, [consumer_replay(row_id, letter.replays)], outcome)
 
     def _finish_in_one_statement(self, connection: Connection, dead: Replay, outcome: Outcome) -> bool:
         """Close a dead letter, and give its job items their outcome. Return False if one statement can't do both."""
@@ -289,7 +311,7 @@ class DeadLetterQueue:
             f"{prefix}UPDATE {qualified_name(connection, self._t)} AS letter"  # noqa: S608
             f" LEFT JOIN {qualified_name(connection, items)} AS item FORCE INDEX (`ix_{items.name}_waiting`)"
             f" ON item.waits_for IN ({', '.join(map(literal, _attempts(dead)))})"
-            " SET letter.status = 'DONE', letter.updated_at = UTC_TIMESTAMP(6),"
+            f" SET letter.status = '{_status_after(outcome)}', letter.updated_at = UTC_TIMESTAMP(6),"
             f" item.outcome = '{outcome.value}', item.waits_for = NULL"
             f" WHERE letter.id = {dead.id} AND letter.status = 'PENDING' AND letter.replays = {dead.replays}"
         )
@@ -326,6 +348,10 @@ class DeadLetterQueue:
     def fail(self, dead: Replay, error: str) -> None:
         """Run ``put_back`` in a separate transaction."""
         self._db.run("inbox_replay", lambda connection: self.put_back(connection, dead, error))
+
+
+def _status_after(outcome: Outcome) -> str:
+    return "COMPENSATED" if outcome is Outcome.COMPENSATED else "DONE"
 
 
 def _attempts(dead: Replay) -> list[str]:

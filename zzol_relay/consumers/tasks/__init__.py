@@ -2,17 +2,16 @@
 
 Read ``calls`` first, which explains the three steps: check, call and record.
 
-1. ``declaration``: what ``@relay.task(...)`` adds to a consumer's declaration.
-2. ``runner``: overlaps the three steps, and shares their transactions among many events.
-3. ``execution``: the steps for a single event, and replays.
-4. ``function``: calls the function, on a thread or with a timeout.
-5. ``callbacks``: runs ``on_success`` as a consumer runs its handler, which replaces the record.
+1. ``runner``: overlaps the three steps, and shares their transactions among many events.
+2. ``execution``: the steps themselves, for live events and replays.
+3. ``function``: calls the function with its timeout. ``overdue`` tracks the threads that have exceeded it.
+4. ``callbacks``: runs ``on_success`` as a consumer runs its handler, which replaces the record.
 
-**A call that has succeeded isn't repeated if only its record fails.** The process remembers the function's result, and
-the event's next attempt uses that instead of calling again.
+**A call that has succeeded isn't repeated if only its record fails.** ``results`` remembers what the function returned,
+and the event's next attempt uses that instead of calling again.
 
 **Only ``GiveUp`` compensates an event.** After a timeout, a lost connection or a crash, the call may have taken effect,
-and a refund would pay twice. Only the application can know that it hasn't. ``FailurePolicy._give_up`` has the rule.
+and a refund would pay twice. Only the application can know that it hasn't. ``failures/refunds.py`` has the rule.
 
 **A consumer can become a task under the same name,** because both use the same group, inbox and checkpoints.
 """

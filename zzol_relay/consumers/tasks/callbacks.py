@@ -7,35 +7,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import itertools
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
-from sqlalchemy import Engine
-from sqlalchemy.ext.asyncio import AsyncEngine
-
-from zzol_relay.base.database.connections.application.pool_share import PoolShare
 from zzol_relay.base.errors import GiveUp, RejectedError, RelayError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.calls.inbox import Part
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.execution import Execution
+from zzol_relay.consumers.failures.failure_policy import FailurePolicy
 from zzol_relay.consumers.monitoring.handler_span import HandlerSpan, SpanOf
 from zzol_relay.consumers.scheduling.batching import TakenBatch
-from zzol_relay.consumers.scheduling.crash_isolation import CrashIsolation
-from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
+from zzol_relay.consumers.scheduling.lane_batches import LaneBatch, LaneResult
 from zzol_relay.consumers.sql.dead_letter_queue import Replay
+from zzol_relay.consumers.transactions.adapter import TransactionAdapter
 from zzol_relay.consumers.transactions.plan import id_of
 from zzol_relay.consumers.transactions.stores import ConsumerStores
-
-_HELD_RETRY_DELAYS = tuple(0.005 * 2**number for number in range(9))
-"""Callbacks of events without a key often find their shared lane locked by another.
-
-Retry for about 2.5 seconds before releasing the lane, because a stop or a handover would then repeat the call. Do so
-only once for each call, or a lane that stays locked would hold up the others.
-"""
 
 _Outcome = asyncio.Future[LaneResult | None]
 """A part's result, or None if the transaction that took it has ended before its turn."""
@@ -48,20 +37,21 @@ class _CalledBatch(TakenBatch):
 
 
 class Callbacks(Execution):
-    """Runs up to ``consumer_concurrency`` live transactions at a time. ``give_up`` runs ``on_give_up``."""
+    """Runs ``on_success`` in up to ``consumer_concurrency`` live transactions at a time."""
 
     def __init__(
         self,
         context: ConsumerContext,
-        engine: Engine | AsyncEngine,
-        *,
+        adapter: TransactionAdapter,
         stores: ConsumerStores,
-        share: PoolShare,
+        policy: FailurePolicy,
+        on_success: Callable[[Any, InboundEvent, Any], Any],
+        *,
         span_of: SpanOf | None,
     ) -> None:
-        handler = self._call_async if context.consumer.is_async else self._call
-        context = dataclasses.replace(context, consumer=dataclasses.replace(context.consumer, handler=handler))
-        super().__init__(context, engine, stores=stores, share=share, isolation=CrashIsolation(), span_of=span_of)
+        super().__init__(context, adapter, policy, span_of=span_of)
+        self._on_success = on_success
+        self._handler = self._call
         self._safeguards = stores.safeguards
         self._slots = asyncio.Semaphore(self.concurrency)
         self._values: dict[tuple[str, uuid.UUID], Any] = {}
@@ -70,13 +60,7 @@ class Callbacks(Execution):
     async def commit(self, part: Part) -> LaneResult:
         """Record a successful call together with the callback's changes, or else handle the failure."""
         with self._passing(part.events[0], part.value):
-            result = await self._try_commit(part)
-            for delay in () if part.is_value_remembered else _HELD_RETRY_DELAYS:
-                if result.failure_kind is not FailureKind.HELD:
-                    break
-                await asyncio.sleep(delay)
-                result = await self._try_commit(part)
-        return result
+            return await self._try_commit(part)
 
     async def _try_commit(self, part: Part) -> LaneResult:
         result = None
@@ -119,7 +103,7 @@ class Callbacks(Execution):
         """Like ``commit``, but for a replay. Errors propagate."""
 
         def transact() -> None:
-            with self._adapter.begin(HandlerSpan(self._span_of), is_replay=True) as transaction:
+            with self._adapter.begin(HandlerSpan(self._span_of), self._call, is_replay=True) as transaction:
                 transaction.replay(dead)
                 transaction.finish()
 
@@ -131,13 +115,14 @@ class Callbacks(Execution):
                 raise _keeping_success(error) from error
 
     async def _after_failure(self, batch: LaneBatch, error: Exception, **how: Any) -> LaneResult:
-        return await super()._after_failure(batch, _keeping_success(error), **how)
+        with self.policy.recorder.after_success(batch.entries[0]):
+            return await super()._after_failure(batch, _keeping_success(error), **how)
 
     def _must_stop(self, taken: TakenBatch) -> bool:
         # The call has been made, so record it even during a pause or a shutdown.
         return False
 
-    def _has_crashed_too_often(self, batch: LaneBatch) -> bool:
+    async def _has_used_attempts(self, batch: LaneBatch) -> bool:
         # The task decides this before the call.
         return False
 
@@ -150,13 +135,7 @@ class Callbacks(Execution):
             del self._values[event.channel, id_of(event)]
 
     def _call(self, session: Any, event: InboundEvent) -> Any:
-        task = self._consumer.task
-        assert task is not None
-        assert task.on_success is not None
-        return task.on_success(session, event, self._values[event.channel, id_of(event)])
-
-    async def _call_async(self, session: Any, event: InboundEvent) -> Any:
-        return await self._call(session, event)
+        return self._on_success(session, event, self._values[event.channel, id_of(event)])
 
 
 def _keeping_success(error: Exception) -> Exception:

@@ -1,13 +1,11 @@
-"""Take one of a task's events through its check, call and record.
-
-``runner`` combines the same steps for many first deliveries. ``TaskExecution.run`` handles everything else.
-"""
+"""The steps of a task's event: check, call and record. ``runner`` combines them for live events."""
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
+import functools
 import itertools
-import uuid
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -15,137 +13,127 @@ from zzol_relay.base.background.user_code import run_owned
 from zzol_relay.base.batches import batched
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import is_retryable
-from zzol_relay.base.errors import RejectedError, RelayError
+from zzol_relay.base.errors import GiveUp
 from zzol_relay.base.events.inbound_event import InboundEvent
+from zzol_relay.base.log import get_logger
 from zzol_relay.base.retry_policy import RetryLater
-from zzol_relay.consumers.calls.execution import CallExecution, postponed, unrecorded
-from zzol_relay.consumers.calls.inbox import Part
+from zzol_relay.consumers.calls.execution import CallExecution, unrecorded
+from zzol_relay.consumers.calls.inbox import Part, while_held
+from zzol_relay.consumers.calls.replays import ReplayCall, skipped
 from zzol_relay.consumers.combiner import Combiner
 from zzol_relay.consumers.context import ConsumerContext
+from zzol_relay.consumers.failures.give_up import CallbackFailure, GiveUpCall
+from zzol_relay.consumers.failures.refunds import UnclearRefundError
 from zzol_relay.consumers.failures.transient_errors import is_unavailable
-from zzol_relay.consumers.failures.unfinished_calls import MAX_UNFINISHED_CALLS
 from zzol_relay.consumers.monitoring.handler_span import SpanOf
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.scheduling.batching import BatchSize, TakenBatch
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
-from zzol_relay.consumers.scheduling.own_channels import OwnChannels
 from zzol_relay.consumers.sql.dead_letter_queue import Replay
 from zzol_relay.consumers.sql.inbox import LaneHeldError
-from zzol_relay.consumers.sql.replay_connection import ReplayConnection
+from zzol_relay.consumers.targets import Task
 from zzol_relay.consumers.tasks.callbacks import Callbacks
 from zzol_relay.consumers.tasks.function import TaskFunction
-from zzol_relay.consumers.transactions.plan import id_of
+from zzol_relay.consumers.tasks.overdue import OverdueCalls
+from zzol_relay.consumers.tasks.results import UnrecordedResults
+from zzol_relay.consumers.transactions.adapter import TransactionAdapter
 from zzol_relay.consumers.transactions.stores import ConsumerStores
 from zzol_relay.consumers.transactions.transaction import entry_from_dead_letter
 
-_MIN_PRUNED_RESULTS = 1000
+_log = get_logger("zzol_relay.consumer")
+
+_LAST_WRITES_SECONDS = 0.5
+"""How long a stop waits to store what the process knows about its calls."""
 
 
-class TaskExecution(CallExecution[Exception]):
-    """Runs one task. ``callbacks`` is None if it has neither ``on_success`` nor ``on_give_up``."""
+class TaskExecution(CallExecution):
+    """Runs one task. ``adapter`` and ``traced`` are for the transactions of its callbacks, if it has any."""
 
     def __init__(
         self,
         context: ConsumerContext,
         database: Database,
         stores: ConsumerStores,
-        callbacks: Callbacks | None,
+        adapter: TransactionAdapter | None,
         *,
         is_paused: Callable[[], bool],
         span_of: SpanOf,
+        traced: SpanOf | None,
     ) -> None:
         consumer = context.consumer
-        assert consumer.task is not None
+        task = consumer.target
+        assert isinstance(task, Task)
         assert consumer.concurrency is not None
-        give_up = None if callbacks is None else callbacks.give_up
+        give_up = None
+        if adapter is not None and consumer.on_give_up is not None:
+            give_up = GiveUpCall(consumer.on_give_up, adapter, stores.unfinished_calls, traced)
         super().__init__(context, database, stores, is_paused=is_paused, give_up=give_up)
         self.concurrency = consumer.concurrency
         self.batch_size = BatchSize(1, shares=False)
-        self.on_success = callbacks if consumer.task.on_success else None
-        self._callbacks = callbacks
-        self._function = TaskFunction(consumer.name, consumer.task, span_of)
-        self._unrecorded: dict[uuid.UUID, tuple[Received, Any]] = {}
-        """The results of the calls that have succeeded but could not be recorded."""
-        self._prune_at = _MIN_PRUNED_RESULTS
+        self.results = UnrecordedResults(context.lanes.buffer.holds)
+        self.overdue = OverdueCalls(context, self.policy)
+        self.on_success = None
+        if adapter is not None and task.on_success is not None:
+            self.on_success = Callbacks(context, adapter, stores, self.policy, task.on_success, span_of=traced)
+        self._adapter = adapter
+        self._function = TaskFunction(consumer.name, task, span_of)
         self._checks = {has_key: Combiner(self.inbox.check) for has_key in (False, True)}
         """Events without a key are checked apart, or they would need the locks that callbacks often hold."""
-        self._records = Combiner(self._record_together)
 
     def start(self) -> None:
         super().start()
-        self._function.start(self.concurrency + len(self._replay_connections))
-        if self._callbacks is not None:
-            self._callbacks.start()
+        self._function.start(self.concurrency)
+        if self._adapter is not None:
+            self._adapter.start()
 
     async def stop(self) -> None:
         self._function.stop()
+        try:
+            async with asyncio.timeout(_LAST_WRITES_SECONDS):
+                await asyncio.gather(self._recorder.store_successes(), self.overdue.fail_all())
+        except Exception as error:
+            log_fields = {"consumer": self._consumer.name, "error": type(error).__name__}
+            _log.warning("could not store the outcome of a task's last calls", extra=log_fields)
         await super().stop()
-        if self._callbacks is not None:
-            await self._callbacks.stop()
+        if self._adapter is not None:
+            await self._adapter.stop()
+
+    # Checks
 
     def needs_token(self, batch: LaneBatch) -> bool:
-        """Return whether the runner must spend a token before ``run``, which gives it back if no call is due."""
-        return not self._consumer.ignores(self._split(batch)[0].entries[0].entry)
-
-    async def run(self, taken: TakenBatch) -> list[LaneResult]:
-        """Handle the first event of a lane. Several lanes come together only if the task ignores all their events."""
-        while taken.unstarted:
-            taken.begin_next()
-        batches = [self._split(batch)[0] for batch in taken.begun]
-        if len(batches) == 1 and batches[0].lane in self.busy_lanes.reserved:
-            self._give_token_back(batches[0])
-            return [self.busy_lanes.hold(batches[0])]
-        try:
-            with self.busy_lanes.live([batch.lane for batch in batches]):
-                results = [await self._deliver(part) for part in await self._check(batches)]
-        except LaneHeldError:
-            results = [LaneResult(batch, FailureKind.HELD, alone=batch.alone) for batch in batches]
-        except Exception as error:
-            results = [unrecorded(batch, error) for batch in batches]
-        for batch, result in zip(taken.begun, results, strict=True):
-            result.refund_rest(batch)
-        return results
+        """Return whether a batch that isn't checked yet may need a call."""
+        first = self._split(batch)[0].entries[0]
+        return not self._consumer.ignores(first.entry) and self.results.get(first) is None
 
     async def check_ahead(self, batches: Sequence[LaneBatch]) -> list[list[Part]]:
-        """Return each lane's next parts that need at most a call and a record. If a lane has none, it needs ``run``."""
+        """Return each lane's next parts that need at most a call and a record. A lane with none needs ``check``."""
         lanes = await self.inbox.check_series([self._split(batch) for batch in batches])
         return [parts if parts[-1].is_complete else parts[:-1] for parts in lanes]
 
-    async def call(self, part: Part) -> Exception | None:
-        """Make the part's call, unless it has succeeded before, and return its error.
-
-        Pass the error to ``after_failure``. If there is none, the part must go to ``record`` or ``run_on_success``.
-        """
-        part.is_value_remembered = id_of(part.events[0]) in self._unrecorded
+    async def check(self, batch: LaneBatch) -> Part | LaneResult:
+        """Check a lane's first event, and return its part, or else the lane's result."""
+        batch = self._split(batch)[0]
         try:
-            part.value = await self._result_for(part.events[0])
+            part = await self._checks[":" in batch.lane].run(batch)
+        except LaneHeldError:
+            return LaneResult(batch, FailureKind.HELD, alone=batch.alone)
         except Exception as error:
-            return error
-        self._policy.reset_conflicts(part.batch.lane)
-        return None
+            return unrecorded(batch, error)
+        if part.invalid is not None:
+            return await self._after_invalid(batch, part.invalid)
+        is_due = part.events and self.results.get(batch.entries[0]) is None and self.may_call(batch.entries[0])
+        if is_due and await self.policy.has_used_attempts(batch):
+            return await self.policy.give_up(batch)
+        return part
 
-    async def after_failure(self, part: Part, error: Exception) -> LaneResult:
-        return await self._policy.after_failure(part.batch, error)
-
-    async def record(self, parts: Sequence[Part]) -> list[LaneResult]:
-        """Commit the outcomes of parts whose calls have succeeded, or that needed none."""
-        is_recorded = False
+    async def run(self, taken: TakenBatch) -> list[LaneResult]:
+        """Finish lanes whose events the task ignores. All others go through the runner's stages."""
+        while taken.unstarted:
+            taken.begin_next()
         try:
-            is_recorded = await self.inbox.record(parts)
-        finally:
-            for part in () if is_recorded else parts:
-                self._remember(part)
-        return [part.result if is_recorded else postponed(part.batch) for part in parts]
-
-    async def run_on_success(self, part: Part) -> LaneResult:
-        assert self.on_success is not None
-        result = LaneResult(part.batch)
-        try:
-            result = await self.on_success.commit(part)
-        finally:
-            if not result.handled:
-                self._remember(part)
-        return result
+            return await self.inbox.record(await self.inbox.check(taken.begun))
+        except Exception as error:
+            return [unrecorded(batch, error) for batch in taken.begun]
 
     def _split(self, batch: LaneBatch) -> list[LaneBatch]:
         """Give each event its own batch, except that consecutive ignored events stay together."""
@@ -160,96 +148,147 @@ class TaskExecution(CallExecution[Exception]):
             pieces += batched(tuple(run), len(entries) if is_ignored else 1)
         return [dataclasses.replace(batch, entries=tuple(piece)) for piece in pieces]
 
-    async def _check(self, batches: Sequence[LaneBatch]) -> list[Part]:
-        if len(batches) > 1:
-            return await self.inbox.check(batches)
-        return [await self._checks[":" in batches[0].lane].run(batches[0])]
+    # Calls
 
-    async def _deliver(self, part: Part) -> LaneResult:
-        batch = part.batch
-        if not part.events:
-            self._give_token_back(batch)
-        if part.invalid is not None:
-            return await self._after_invalid(batch, part.invalid)
-        if part.events:
-            if not self.may_call(batch.entries[0]):
-                return postponed(batch)
-            if self._policy.has_crashed_too_often(batch) and id_of(part.events[0]) not in self._unrecorded:
-                return await self._policy.give_up(batch)
-            if (error := await self.call(part)) is not None:
-                return await self.after_failure(part, error)
-            if self.on_success is not None:
-                return await self.run_on_success(part)
-        return await self._records.run(part)
+    async def call(self, part: Part) -> LaneResult | None:
+        """Make the part's call, unless it has succeeded before, and return the lane's result if it fails.
 
-    async def _record_together(self, parts: Sequence[Part]) -> list[LaneResult]:
-        results = await self.record(parts)
-        for part, result in zip(parts, results, strict=True):
-            if part.events and result.handled:
-                # A shared record that failed before this one has remembered the result.
-                self._unrecorded.pop(id_of(part.events[0]), None)
-        # The runner ends these lanes one by one, but the watermark must count them as one commit.
-        self._stores.safeguards.committed([result.handled for result in results])
+        Otherwise the part must go to ``record`` or ``run_on_success``.
+        """
+        received = part.batch.entries[0]
+        part.is_value_remembered = self.results.get(received) is not None
+        try:
+            part.value = await self._result_for(part.batch, received, part.events[0])
+        except Exception as error:
+            return await self.policy.after_failure(part.batch, error, is_from_call=True)
+        return None
+
+    async def _result_for(self, job: LaneBatch | Replay, received: Received, event: InboundEvent) -> Any:
+        if (remembered := self.results.get(received)) is not None:
+            # A rewind repeats the earlier calls, so repeat this one after them.
+            if remembered.received.is_replay or not self._stores.safeguards.is_suspect(remembered.received):
+                return remembered.value
+            self.results.forget(received)
+        try:
+            result = await self._function.call(event, functools.partial(self.overdue.add, job))
+        except Exception:
+            self.overdue.discard(job)
+            raise
+        # A call that a stop has canceled remains overdue.
+        self.overdue.discard(job)
+        return result
+
+    # Records
+
+    async def record(self, parts: Sequence[Part]) -> list[LaneResult]:
+        """Commit the outcomes of parts whose calls have succeeded, or that needed none."""
+        results: list[LaneResult] = []
+        try:
+            results = await self.inbox.record(parts)
+        except Exception as error:
+            # Each lane tries again by itself, without a second call.
+            results = [unrecorded(dataclasses.replace(part.batch, alone=True), error) for part in parts]
+        finally:
+            for part, result in itertools.zip_longest(parts, results):
+                self.after_record(part, result)
         return results
 
-    def _give_token_back(self, batch: LaneBatch) -> None:
-        """Keep channels that are blocked, or that wait for a replay, from using up the rate."""
-        if self.needs_token(batch):
-            self._rate.give_back()
+    async def run_on_success(self, part: Part) -> LaneResult:
+        assert self.on_success is not None
+        commit = functools.partial(self.on_success.commit, part)
+        result = None
+        try:
+            result = await commit()
+            if not part.is_value_remembered:
+                result = await while_held(result, commit)
+        finally:
+            self.after_record(part, result)
+        return result
 
-    async def _result_for(self, event: InboundEvent) -> Any:
-        if self._unrecorded and id_of(event) in self._unrecorded:
-            received, value = self._unrecorded.pop(id_of(event))
-            # A rewind repeats the earlier calls, so repeat this one after them. A replay has no generation.
-            if not (received.generation and self._stores.safeguards.is_suspect(received)):
-                return value
-        return await self._function.call(event)
+    def after_record(self, part: Part, result: LaneResult | None) -> None:
+        """Remember the result of the part's call unless it is recorded. ``result`` is None after an interruption."""
+        received = part.batch.entries[0]
+        if result is not None and result.handled and result.failure_kind is None:
+            if part.events:
+                self.results.recorded()
+        elif part.events:
+            self._remember(received, part.value)
+        if result is not None and result.handled:
+            self.results.forget(received)
 
-    def _remember(self, part: Part) -> None:
-        if part.events:
-            self._remember_result(part.batch.entries[0], part.events[0], part.value)
+    def _remember(self, received: Received, value: Any) -> None:
+        if self.results.get(received) is None:
+            self._recorder.store_success_soon(received)
+        self.results.remember(received, value)
 
-    def _remember_result(self, received: Received, event: InboundEvent, value: Any) -> None:
-        if len(self._unrecorded) >= self._prune_at:
-            # Forget the events that another process has taken over.
-            holds = self._lanes.buffer.holds
-            self._unrecorded = {id_: kept for id_, kept in self._unrecorded.items() if holds(kept[0].key, kept[0].id)}
-            self._prune_at = max(_MIN_PRUNED_RESULTS, 2 * len(self._unrecorded))
-        self._unrecorded[id_of(event)] = received, value
+    # Replays
 
-    async def _call_replay(
-        self, dead: Replay, event: InboundEvent, connection: ReplayConnection, own: OwnChannels
-    ) -> Exception | None:
+    async def replay_without_call(self, replay: ReplayCall) -> bool:
+        try:
+            replay.attempt.gave_up = await self.policy.begun_refund(replay.dead)
+        except UnclearRefundError as error:
+            replay.attempt.fail(replay.dead, error)
+            return True
+        if replay.attempt.gave_up is not None:
+            await self._refund(replay, replay.attempt.gave_up)
+            return True
+        if not self.results.admits(entry_from_dead_letter(replay.dead)):
+            raise skipped(replay.dead)
+        return False
+
+    async def call_replay(self, replay: ReplayCall, event: InboundEvent) -> None:
+        dead = replay.dead
+        attempt = replay.attempt
         received = entry_from_dead_letter(dead)
-        marker = f"task-{dead.id}-{dead.replays}"
-        if (unfinished := await self._stores.unfinished_calls.begin(marker)) >= MAX_UNFINISHED_CALLS:
-            return RelayError(f"replayed {unfinished} times and never finished: does its call end the process?")
-        failure: Exception | None
+        self.results.start(received)
+        attempt.has_begun = True
         try:
-            value = await connection.hold_during(lambda: run_owned(lambda: self._result_for(event)))
+            value = await run_owned(lambda: self._result_for(dead, received, event))
         except Exception as error:
-            failure = error
-        else:
-            failure = await self._record_replay(dead, event, value, connection)
-        if isinstance(failure, RejectedError):
-            await self._commit_replay(dead, connection, self._recorder.reason(received, failure))
-            failure = None
-        await self._stores.unfinished_calls.end(marker)
-        return failure
-
-    async def _record_replay(
-        self, dead: Replay, event: InboundEvent, value: Any, connection: ReplayConnection
-    ) -> Exception | None:
-        try:
-            if self.on_success is None:
-                await self._commit_replay(dead, connection)
+            # Store the decision while the locks are held, so that no other process can begin a call before it.
+            attempt.gave_up = await self.policy.give_up_replay(dead, error) if isinstance(error, GiveUp) else None
+            if attempt.gave_up is not None:
+                await self._refund(replay, attempt.gave_up)
             else:
-                # The callback's transaction is on the application's engine, and needs these locks.
-                await connection.rollback()
-                await self.on_success.commit_replay(dead, event, value)
-                self._policy.count_applied_replay()
+                attempt.fail(dead, error)
+                attempt.is_from_call = True
+            return
+        try:
+            await self._record_replay(replay, event, value)
+        finally:
+            self._after_replay_record(replay, received, value)
+
+    async def _record_replay(self, replay: ReplayCall, event: InboundEvent, value: Any) -> None:
+        if self.on_success is None:
+            await self.replays.commit(replay)
+            return
+        # The callback's transaction is on the application's engine, and needs these locks.
+        await replay.connection.rollback()
+        try:
+            await self.on_success.commit_replay(replay.dead, event, value)
         except Exception as error:
-            if isinstance(error, RetryLater | LaneHeldError) or is_retryable(error) or is_unavailable(error):
-                self._remember_result(entry_from_dead_letter(dead), event, value)
-            return error
-        return None
+            replay.attempt.fail(replay.dead, error)
+        else:
+            replay.attempt.committed = [replay.dead]
+            replay.attempt.applied = 1
+
+    def _after_replay_record(self, replay: ReplayCall, received: Received, value: Any) -> None:
+        error = replay.attempt.error
+        if replay.attempt.committed:
+            self.results.recorded()
+            self.results.forget(received)
+            return
+        self._remember(received, value)
+        is_transient = error is None or isinstance(error, RetryLater | LaneHeldError)
+        if error is not None and not (is_transient or is_retryable(error) or is_unavailable(error)):
+            self.results.forget(received)
+
+    async def _refund(self, replay: ReplayCall, gave_up: str) -> None:
+        # The callback's transaction needs the locks. From now on, the stored decision keeps calls out.
+        await replay.connection.rollback()
+        failure = await self.policy.refund_replay(replay.dead, gave_up)
+        if isinstance(failure, CallbackFailure):
+            replay.attempt.fail(replay.dead, failure.error)
+            replay.attempt.has_begun = failure.has_begun
+        else:
+            replay.attempt.committed = [replay.dead]

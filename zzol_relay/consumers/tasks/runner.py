@@ -3,9 +3,8 @@
 A lane stays taken through all three, but it occupies one of the ``concurrency`` slots only during its call. Under load,
 the number of transactions therefore depends on time, not on the number of events.
 
-Only plain first deliveries are checked ahead. Retries, redeliveries and anything unusual go through
-``ConsumerRunner._handle`` and ``TaskExecution.run``, which count the delivery and check the inbox once a slot is free.
-Those that reach the same step together share its transaction (see ``combiner``).
+Only plain first deliveries are checked ahead. A retry, a redelivery or anything unusual first takes a slot, and then
+counts, marks and checks itself. From there on, all take the same call and the same record.
 """
 
 from __future__ import annotations
@@ -13,20 +12,23 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import dataclasses
+import functools
 import math
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from typing import Any
 
 from zzol_relay.base.background.tasks import TaskSet, start_task, wait_for_event
 from zzol_relay.base.background.user_code import owned
-from zzol_relay.consumers.calls.execution import postponed, unrecorded
-from zzol_relay.consumers.calls.inbox import Part
+from zzol_relay.consumers.calls.execution import unrecorded
+from zzol_relay.consumers.calls.inbox import Part, postponed, while_held
 from zzol_relay.consumers.context import ConsumerContext
+from zzol_relay.consumers.failures.replay_attempts import ReplayAttempts
 from zzol_relay.consumers.failures.transient_errors import is_unavailable
 from zzol_relay.consumers.runner import BatchExecutor, ConsumerRunner
-from zzol_relay.consumers.scheduling.lane_batches import LaneBatch, LaneResult
+from zzol_relay.consumers.scheduling.call_slots import CallSlots
+from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
 from zzol_relay.consumers.shard_reader import ConsumerShard
 from zzol_relay.consumers.tasks.execution import TaskExecution
 
@@ -41,11 +43,12 @@ _MIN_SHARED_CALLBACKS = 64
 """How many calls may wait for an ``on_success`` that shares transactions. Fewer wouldn't fill them."""
 _MAX_PAGE = 400
 """The most events in a check or record. MariaDB turns ``IN`` with 1,000 values into a join, which locks other rows."""
+_ADMISSION_SECONDS = 1.0
 
 
 @dataclasses.dataclass(slots=True)
 class _Unit:
-    """A unit of work: a taken lane. ``parts`` are its checked events, in order. Without any, it needs ``_handle``."""
+    """A unit of work: a taken lane. ``parts`` are its checked events, in order. Without any, it checks itself."""
 
     batch: LaneBatch
     claim: str = ""
@@ -54,6 +57,24 @@ class _Unit:
     expires_at: float = 0.0
     is_live: bool = False
     waits_ended: int = 0
+    token: float = 0.0
+    """The token of the ``rate`` that was spent for its call, until that is made."""
+    recorded: asyncio.Future[LaneResult] | None = None
+    """Set by a unit that ends its lane by itself. It gets the result of the record."""
+
+
+class _Slot:
+    """One of the ``concurrency`` slots, which can be released early."""
+
+    def __init__(self, slots: CallSlots) -> None:
+        slots.take()
+        self._slots: CallSlots | None = slots
+
+    def release(self) -> None:
+        slots = self._slots
+        self._slots = None
+        if slots is not None:
+            slots.release()
 
 
 class _Pace:
@@ -76,13 +97,20 @@ class TaskRunner(ConsumerRunner):
     _execution: TaskExecution
 
     def __init__(
-        self, context: ConsumerContext, shards: Sequence[ConsumerShard], execution: BatchExecutor, **others: Any
+        self,
+        context: ConsumerContext,
+        shards: Sequence[ConsumerShard],
+        execution: BatchExecutor,
+        replays: ReplayAttempts,
+        **others: Any,
     ) -> None:
-        super().__init__(context, shards, execution, **others)
+        super().__init__(context, shards, execution, replays, **others)
+        self._slots.on_free = self._start_calls
+        self._results = self._execution.results
+        self._lanes.admits = self._results.admits
         self._context = contextvars.Context()
         self._calls = TaskSet(on_error=self._outages.failed)
         self._owner: asyncio.Task[Any] | None = None
-        self._free_slots = execution.concurrency
         self._pace = _Pace()
         self._ahead = 0
         self._taken = 0
@@ -92,7 +120,7 @@ class TaskRunner(ConsumerRunner):
         self._called: list[_Unit] = []
         """The units that wait for their record."""
         self._in_callbacks = 0
-        self._max_callbacks = max(self._free_slots, _MIN_SHARED_CALLBACKS if context.consumer.shares else 0)
+        self._max_callbacks = max(execution.concurrency, _MIN_SHARED_CALLBACKS if context.consumer.shares else 0)
         self._has_backlog = False
         """Whether a unit in ``_called`` has more events in its lane."""
         self._has_room = asyncio.Event()
@@ -100,9 +128,23 @@ class TaskRunner(ConsumerRunner):
         self._has_called = asyncio.Event()
         self._is_record_urgent = asyncio.Event()
 
+    def throttling_failures(self) -> int:
+        return self._results.throttling_failures
+
+    def stuck_call(self) -> str | None:
+        return self._execution.overdue.stuck_call()
+
     def _workers(self) -> Iterable[Callable[[], Awaitable[None]]]:
         self._context = contextvars.copy_context()
-        return self._own_calls, self._keep_checking, self._keep_expiring, self._keep_drawing, self._keep_recording
+        return (
+            self._own_calls,
+            self._keep_checking,
+            self._keep_admitting,
+            self._keep_expiring,
+            self._keep_drawing,
+            self._keep_recording,
+            self._execution.policy.recorder.keep_storing_successes,
+        )
 
     async def _own_calls(self) -> None:
         """Act as the owner of the calls (see ``user_code``): they may end only when this loop is canceled."""
@@ -111,6 +153,8 @@ class TaskRunner(ConsumerRunner):
             await asyncio.Event().wait()
         finally:
             await self._calls.end()
+            for unit in self._called:
+                self._execution.after_record(unit.parts[0], None)
 
     def _is_ending(self) -> bool:
         return self._owner is None or self._owner.cancelling() > 0
@@ -134,12 +178,22 @@ class TaskRunner(ConsumerRunner):
             else:
                 await asyncio.sleep(0)
 
+    async def _keep_admitting(self) -> None:
+        """Queue the lanes again that were passed over while calls were throttled."""
+        while True:
+            await self._results.was_throttled.wait()
+            await asyncio.sleep(_ADMISSION_SECONDS)
+            if not self._results.throttling_failures:
+                self._results.was_throttled.clear()
+            self._lanes.requeue()
+
     def _page_size(self) -> int:
         """Return how many events to check now: enough for the free slots and the lookahead, once half of it is used."""
         self._ahead = self._pace.lookahead()
-        spare = len(self._ready) - self._free_slots
+        spare = len(self._ready) - self._slots.free
         is_behind = len(self._called) >= _MAX_PAGE or self._in_callbacks >= self._max_callbacks
-        if is_behind or self._rate.is_wanted.is_set() or spare > self._ahead // 2:
+        waits_for_token = self._rate.is_wanted.is_set() and (self._ready or self._rate.outlasts_check)
+        if is_behind or waits_for_token or spare > self._ahead // 2:
             return 0
         return min(self._ahead - min(spare, 0), _MAX_PAGE)
 
@@ -162,8 +216,7 @@ class TaskRunner(ConsumerRunner):
     async def _check(self, units: Sequence[_Unit]) -> None:
         plain = [unit for unit in units if self._is_plain(unit.batch)]
         for unit in plain:
-            unit.is_live = True
-            self._execution.busy_lanes.enter(unit.batch.lane)
+            self._enter(unit)
         try:
             checked = await self._execution.check_ahead([unit.batch for unit in plain]) if plain else []
         except Exception as error:
@@ -182,7 +235,7 @@ class TaskRunner(ConsumerRunner):
         self._start_calls()
 
     def _is_plain(self, batch: LaneBatch) -> bool:
-        if batch.alone or batch.timed_out_ids or batch.lane in self._execution.busy_lanes.reserved:
+        if batch.alone or batch.timed_out_ids or self._execution.busy_lanes.is_reserved(batch.lane):
             return False
         return not any(one.needs_counting for one in batch.entries)
 
@@ -217,70 +270,95 @@ class TaskRunner(ConsumerRunner):
     # Calls
 
     def _start_calls(self) -> None:
-        while self._ready and self._free_slots and not self._is_ending():
+        while self._ready and self._slots.free and not self._is_ending():
             unit = self._ready[0]
-            if self._stopping or time.monotonic() >= unit.expires_at:
+            first = unit.batch.entries[0]
+            if self._stopping or time.monotonic() >= unit.expires_at or not self._results.admits(first):
                 self._put_back([self._ready.popleft()])
                 continue
-            needs_token = unit.parts or self._execution.needs_token(unit.batch)
-            if needs_token and not self._rate.spend():
-                break
+            if unit.parts or self._execution.needs_token(unit.batch):
+                unit.token = self._rate.spend()
+                if not unit.token:
+                    break
+                self._results.start(first)
             self._ready.popleft()
-            self._free_slots -= 1
             self._pace.started += 1
-            call = self._call(unit) if unit.parts else self._handle_alone(unit)
-            self._calls.add(start_task(call, name=f"zzol-relay-task {self.name}", context=self._context.copy()))
+            self._start(self._run(unit, _Slot(self._slots)))
         if self._ready:
             self._has_ready.set()
-        if len(self._ready) - self._free_slots <= self._ahead // 2:
+        if len(self._ready) - self._slots.free <= self._ahead // 2:
             self._has_room.set()
         if self._has_backlog and self._is_starved():
             self._is_record_urgent.set()
 
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        self._calls.add(start_task(work, name=f"zzol-relay-task {self.name}", context=self._context.copy()))
+
     def _is_starved(self) -> bool:
-        return self._free_slots > len(self._ready) and not self._lanes.ready_count
+        return self._slots.free > len(self._ready) and not self._lanes.ready_count
 
     async def _keep_drawing(self) -> None:
         while True:
             await self._rate.is_wanted.wait()
-            await self._rate.refill(max(1, min(len(self._ready), self._free_slots + self._ahead)))
+            await self._rate.refill(max(1, min(len(self._ready), self._slots.free + self._ahead)))
             self._start_calls()
 
-    async def _handle_alone(self, unit: _Unit) -> None:
-        try:
-            with owned(self._is_ending):
-                await self._back_off_after(await self._handle([unit.batch]))
-        finally:
-            self._forget(unit)
-            self._free_slot()
-
-    async def _call(self, unit: _Unit) -> None:
-        part = unit.parts[0]
-        if not self._execution.may_call(part.batch.entries[0]):
-            self._postpone(part.batch)
-            self._forget(unit)
-            self._free_slot()
-            return
+    async def _run(self, unit: _Unit, slot: _Slot) -> None:
+        """Take a unit that has a slot through its call, and end its lane unless that is left to a record."""
         self._begin(unit)
         try:
-            with owned(self._is_ending):
-                result = await self._call_in_slot(part)
-        except BaseException:
-            self._end([unit], [LaneResult(part.batch, alone=True, retry_in=1.0)])
-            raise
-        if result is None:
-            self._add_called(unit)
-        else:
-            await self._end_alone(unit, result)
-
-    async def _call_in_slot(self, part: Part) -> LaneResult | None:
-        """Make the call, and return the lane's result, or None if the call only has to be recorded."""
-        try:
-            if (error := await self._execution.call(part)) is not None:
-                # Keep the slot, or calls would fail faster than their failures can be stored.
-                return await self._execution.after_failure(part, error)
+            try:
+                with owned(self._is_ending):
+                    if unit.parts:
+                        result = await self._call(unit, slot)
+                    else:
+                        attempt = functools.partial(self._check_and_call, unit, slot)
+                        (result,) = await self._execute([unit.batch], attempt)
+            except BaseException:
+                self._end([unit], [LaneResult(unit.batch, alone=True, retry_in=1.0)])
+                raise
+            if result is None:
+                self._add_called(unit)
+            else:
+                self._give_token_back(unit)
+                await self._end_alone(unit, result)
+                await self._back_off_after([result])
         finally:
-            self._free_slot()
+            slot.release()
+
+    async def _check_and_call(self, unit: _Unit, slot: _Slot) -> list[LaneResult]:
+        busy_lanes = self._execution.busy_lanes
+        if busy_lanes.is_reserved(unit.batch.lane):
+            return [busy_lanes.hold(unit.batch)]
+        self._enter(unit)
+        part = await self._execution.check(unit.batch)
+        if isinstance(part, LaneResult):
+            return [part]
+        unit.parts.append(part)
+        result = await self._call(unit, slot) if part.events else None
+        if result is None:
+            self._give_token_back(unit)
+            # Wait here, because a retry's mark must outlast its record.
+            unit.recorded = asyncio.get_running_loop().create_future()
+            self._add_called(unit)
+            self._is_record_urgent.set()
+            result = await unit.recorded
+        return [result]
+
+    async def _call(self, unit: _Unit, slot: _Slot) -> LaneResult | None:
+        """Make the call, and return the lane's result, or None if the call only has to be recorded."""
+        part = unit.parts[0]
+        received = part.batch.entries[0]
+        may_call = functools.partial(self._execution.may_call, received)
+        token = unit.token if self._results.get(received) is None else math.inf
+        if not await self._rate.renew(token, may_call):
+            return postponed(part.batch)
+        unit.token = 0.0
+        # A failure keeps the slot, or calls would fail faster than their failures can be stored.
+        if (failure := await self._execution.call(part)) is not None:
+            return failure
+        if not part.is_value_remembered:
+            slot.release()
         if self._execution.on_success is None:
             return None
         self._in_callbacks += 1
@@ -289,9 +367,10 @@ class TaskRunner(ConsumerRunner):
         finally:
             self._in_callbacks -= 1
 
-    def _free_slot(self) -> None:
-        self._free_slots += 1
-        self._start_calls()
+    def _give_token_back(self, unit: _Unit) -> None:
+        """Keep channels that are blocked, or that wait for a replay, from using up the rate."""
+        self._rate.give_back(unit.token)
+        unit.token = 0.0
 
     # Records
 
@@ -320,17 +399,42 @@ class TaskRunner(ConsumerRunner):
             await self._record(units)
 
     async def _record(self, units: Sequence[_Unit]) -> None:
-        parts = [unit.parts[0] for unit in units]
+        results = await self._execution.record([unit.parts[0] for unit in units])
+        if outage := next((each for each in results if each.failure_kind is FailureKind.OUTAGE_FOR_ALL), None):
+            self._outages.failed(outage.outage or outage.reason)
+        ended = []
+        for unit, result in zip(units, results, strict=True):
+            part = unit.parts[0]
+            if result.failure_kind is FailureKind.HELD and part.events and not part.is_value_remembered:
+                self._start(self._record_when_free(unit, result))
+            else:
+                ended.append((unit, result))
+        self._after_record(ended)
+
+    async def _record_when_free(self, unit: _Unit, held: LaneResult) -> None:
+        async def record() -> LaneResult:
+            return (await self._execution.record([unit.parts[0]]))[0]
+
+        result = held
         try:
-            results = await self._execution.record(parts)
-        except Exception as error:
-            # Each lane tries again by itself, without a second call.
-            self._end(units, [unrecorded(dataclasses.replace(part.batch, alone=True), error) for part in parts])
-            self._outages.failed(error)
-        else:
-            self._end(units, results)
+            result = await while_held(held, record)
+        finally:
+            self._after_record([(unit, result)])
+
+    def _after_record(self, ended: Sequence[tuple[_Unit, LaneResult]]) -> None:
+        # The watermark must count a shared record as one commit, even if its lanes end one by one.
+        self._safeguards.committed([result.handled for _, result in ended])
+        for unit, result in ended:
+            if unit.recorded is not None and not unit.recorded.done():
+                unit.recorded.set_result(result)
+        others = [(unit, result) for unit, result in ended if unit.recorded is None]
+        self._end([unit for unit, _ in others], [result for _, result in others])
 
     # Taken lanes
+
+    def _enter(self, unit: _Unit) -> None:
+        unit.is_live = True
+        self._execution.busy_lanes.enter(unit.batch.lane)
 
     def _begin(self, unit: _Unit) -> None:
         self._lanes.begin(unit.batch)
@@ -340,6 +444,7 @@ class TaskRunner(ConsumerRunner):
 
     async def _end_alone(self, unit: _Unit, result: LaneResult) -> None:
         result.refund_rest(unit.batch)
+        self._safeguards.committed([result.handled])
         try:
             await self._refund([result])
         finally:
@@ -353,7 +458,6 @@ class TaskRunner(ConsumerRunner):
             self._progress.end(has_progressed=not result.is_stuck)
             # After any other outcome, the check of the later events no longer holds.
             result.keeps_lane = len(unit.parts) > 1 and result.counts == unit.parts[0].result.counts
-        self._safeguards.committed([result.handled for result in results])
         self._finish(*results)
         for unit, result in zip(units, results, strict=True):
             if result.keeps_lane:

@@ -30,7 +30,6 @@ from zzol_relay.base.database.sqlalchemy_private import check_commit_preparation
 from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.inbound_event import InboundEvent
-from zzol_relay.consumers.consumer import Handler
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.handler_calls import HandlerCalls, converting_exit_exceptions
 from zzol_relay.consumers.monitoring.handler_span import HandlerSpan
@@ -39,6 +38,7 @@ from zzol_relay.consumers.sql.idle_limit import IdleLimit, Keepalive
 from zzol_relay.consumers.sql.isolation import read_committed
 from zzol_relay.consumers.sql.kept_connections import Borrower, KeptConnections, StaleConnectionError
 from zzol_relay.consumers.sql.routing import Routing
+from zzol_relay.consumers.targets import HandlerFunction
 from zzol_relay.consumers.timeouts import HandlerTimeout
 from zzol_relay.consumers.transactions.gate import Gate
 from zzol_relay.consumers.transactions.guard import SessionGuard
@@ -85,12 +85,18 @@ class TransactionAdapter:
         self._threads: ResilientExecutor | None = None
         self._keepalive = Keepalive(is_async=self._is_async)
         self._is_sqlite = engine.dialect.name == "sqlite"
+        # SQLite allows only one writer at a time.
+        self.concurrency = 1 if self._is_sqlite else context.settings.consumer_concurrency
+        # Leave at least half of the connections for live events.
+        self.max_replays = share.max_slots // 2
         can_keep = not self._is_sqlite and consumer.begin is None
         self._kept = KeptConnections(self._sync_bind, share) if can_keep else None
         self._supervisor = context.supervisor
         self._upkeep: asyncio.Task[None] | None = None
 
-    def start(self, concurrency: int) -> None:
+    def start(self) -> None:
+        # A task's replays run their callbacks beside those of live events.
+        concurrency = 2 * self.concurrency
         prepare_pool(self._engine)
         self._share.consumers.add(self._consumer.name)
         self._keepalive.start(concurrency)
@@ -132,7 +138,12 @@ class TransactionAdapter:
 
     @contextmanager
     def begin(
-        self, span: HandlerSpan, handler: Handler | None = None, *, may_keep: bool = False, is_replay: bool = False
+        self,
+        span: HandlerSpan,
+        handler: HandlerFunction | None = None,
+        *,
+        may_keep: bool = False,
+        is_replay: bool = False,
     ) -> Iterator[Transaction[HandlerCalls]]:
         """Open a transaction for handlers. Commit at the end of the block, or roll back on an exception.
 
@@ -140,7 +151,8 @@ class TransactionAdapter:
         use a kept connection, and the caller must start again after a ``StaleConnectionError``.
         """
         shares = self.shares
-        handler = handler or self._consumer.handler
+        handler = self._consumer.target.in_transaction if handler is None else handler
+        assert handler is not None
         if self._consumer.begin is None:
             kept = self._kept if may_keep else None
             opened = self._session_scope(span, handler, kept, shares=shares, is_replay=is_replay)
@@ -151,8 +163,19 @@ class TransactionAdapter:
             has_fast_path = not self._is_sqlite and scope.keeps_isolation_level()
             yield Transaction(self._consumer, self._stores, scope.connection, handlers, has_fast_path=has_fast_path)
 
+    def store_failure(self, work: Callable[[Transaction[Any]], T]) -> Awaitable[T]:
+        """Run and commit ``work``, which calls no handler."""
+
+        def transact() -> T:
+            with self._begin_without_session() as transaction:
+                result = work(transaction)
+                transaction.finish()
+            return result
+
+        return self.run(transact)
+
     @contextmanager
-    def begin_without_session(self) -> Iterator[Transaction[Any]]:
+    def _begin_without_session(self) -> Iterator[Transaction[Any]]:
         """Open a transaction for storing a failure.
 
         This bypasses the handler's session, because its class or listeners may have caused the failure.
@@ -169,7 +192,7 @@ class TransactionAdapter:
                 yield Transaction[Any](self._consumer, self._stores, connection, handlers=None)
 
     @contextmanager
-    def _foreign_scope(self, span: HandlerSpan, handler: Handler) -> Iterator[Scope]:
+    def _foreign_scope(self, span: HandlerSpan, handler: HandlerFunction) -> Iterator[Scope]:
         """Open a transaction through another ORM, such as Django's."""
         assert self._consumer.begin is not None
         call_handler = functools.partial(call_and_wait, handler, None)
@@ -183,7 +206,13 @@ class TransactionAdapter:
 
     @contextmanager
     def _session_scope(
-        self, span: HandlerSpan, handler: Handler, kept: KeptConnections | None, *, shares: bool, is_replay: bool
+        self,
+        span: HandlerSpan,
+        handler: HandlerFunction,
+        kept: KeptConnections | None,
+        *,
+        shares: bool,
+        is_replay: bool,
     ) -> Iterator[Scope]:
         consumer = self._consumer
         timeout = None if consumer.timeout is None else HandlerTimeout(consumer.name, consumer.timeout)
@@ -234,7 +263,7 @@ class TransactionAdapter:
 
     @contextmanager
     def _session(
-        self, handler: Handler, gate: Gate, timeout: HandlerTimeout | None
+        self, handler: HandlerFunction, gate: Gate, timeout: HandlerTimeout | None
     ) -> Iterator[tuple[Session, Callable[[InboundEvent], object]]]:
         """Yield a new session, and a function that calls the handler with it."""
         chosen: Any = self._consumer.session_class

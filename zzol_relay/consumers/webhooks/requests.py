@@ -35,6 +35,7 @@ from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.base.http_client import Endpoint, NoAnswerError, checked_url
 from zzol_relay.consumers.datetimes import encode_datetime
+from zzol_relay.consumers.targets import Target
 
 Timeout = Annotated[float, Meta(gt=0, le=600, extra={"unit": "s"})]
 MaySend = Callable[[], Awaitable[bool]]
@@ -47,8 +48,11 @@ _OVERLOAD_STATUSES = (502, 503, 504)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Webhook:
+class Webhook(Target):
     """Where a consumer sends its events. Every request is signed with each of the ``keys``."""
+
+    kind = "webhook"
+    gathers_lanes = True
 
     url: str = dataclasses.field(repr=False)
     keys: tuple[bytes, ...] = dataclasses.field(repr=False)

@@ -259,9 +259,9 @@ def _count_compensated(connection: Connection, tables: Tables) -> dict[str, int]
     is_compensated = c.status == "COMPENSATED"
     counts = {}
     for consumer in connection.scalars(select(c.consumer).where(is_compensated).distinct()).all():
-        newest = select(c.created_at).where(is_compensated, c.consumer == consumer).order_by(c.id.desc())
+        newest = select(c.updated_at).where(is_compensated, c.consumer == consumer).order_by(c.id.desc())
         rows = newest.limit(MAX_COMPENSATED).subquery()
-        recent = select(func.count()).select_from(rows).where(rows.c.created_at > from_now(-3600.0))
+        recent = select(func.count()).select_from(rows).where(rows.c.updated_at > from_now(-3600.0))
         if count := connection.execute(recent).scalar_one():
             counts[consumer] = count
     return counts

@@ -55,6 +55,8 @@ class SlowCalls(msgspec.Struct, frozen=True):
     seconds: float = 0.0
     event_id: str = ""
     location: str = ""
+    exceeded_timeout: float = 0.0
+    """The timeout of a task's ``def`` function, if the call has exceeded it."""
 
 
 class Activity(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -156,6 +158,8 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True):
     """The process's Redis URL with the password removed, for display to operators."""
     rate_limited: Mapping[str, str] = {}
     """The ``rate`` of each task or webhook whose calls are waiting for it."""
+    throttled: Mapping[str, int] = {}
+    """For each task that has nearly stopped its calls, how many successful ones in a row it couldn't record."""
     ignoring: Sequence[str] = ()
     """The consumers that ignore most entries of a busy stream."""
     recurring_digest: str = ""

@@ -1,0 +1,79 @@
+"""Remember the results of calls that have succeeded but aren't recorded, and stop making more of them.
+
+If ``on_success`` fails for every event, each further call would hold another result in memory, and be repeated after a
+restart. After many such failures in a row, calls therefore slow to a trickle, until one of them is recorded.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from zzol_relay.consumers.redis.group import Received
+
+_MIN_PRUNED_RESULTS = 1000
+_MAX_FAILURES_IN_A_ROW = 50
+"""Counts events, not attempts, so a few that always fail never reach it."""
+_TRIAL_INTERVAL_SECONDS = 2.0
+
+
+class Remembered(NamedTuple):
+    received: Received
+    value: Any
+
+
+class UnrecordedResults:
+    """One task's results. ``holds(shard, entry_id)`` returns whether this process still has an entry."""
+
+    def __init__(self, holds: Callable[[str, str], bool]) -> None:
+        self.was_throttled = asyncio.Event()
+        """Set when ``admits`` may have refused an entry."""
+        self._holds = holds
+        self._results: dict[str, Remembered] = {}
+        self._prune_at = _MIN_PRUNED_RESULTS
+        self._failures_in_a_row = 0
+        self._next_trial = 0.0
+
+    @property
+    def throttling_failures(self) -> int:
+        """The number of failures in a row if they are slowing calls down, otherwise 0. Thread-safe."""
+        failures = self._failures_in_a_row
+        return failures if failures >= _MAX_FAILURES_IN_A_ROW else 0
+
+    def get(self, received: Received) -> Remembered | None:
+        return self._results.get(received.event_id) if self._results else None
+
+    def admits(self, received: Received) -> bool:
+        """Return whether the entry may run now. One whose call has already succeeded always may."""
+        if self._failures_in_a_row < _MAX_FAILURES_IN_A_ROW:
+            return True
+        return time.monotonic() >= self._next_trial or self.get(received) is not None
+
+    def start(self, received: Received) -> None:
+        """Note that an admitted entry starts."""
+        if self._failures_in_a_row and self.get(received) is None:
+            self._next_trial = time.monotonic() + _TRIAL_INTERVAL_SECONDS
+
+    def recorded(self) -> None:
+        self._failures_in_a_row = 0
+
+    def remember(self, received: Received, value: Any) -> None:
+        if self.get(received) is None:
+            self._failures_in_a_row += 1
+        if self.throttling_failures:
+            self.was_throttled.set()
+        if len(self._results) >= self._prune_at:
+            # Forget the events that another process has taken over.
+            self._results = {
+                event_id: kept
+                for event_id, kept in self._results.items()
+                if self._holds(kept.received.key, kept.received.id)
+            }
+            self._prune_at = max(_MIN_PRUNED_RESULTS, 2 * len(self._results))
+        self._results[received.event_id] = Remembered(received, value)
+
+    def forget(self, received: Received) -> None:
+        if self._results:
+            self._results.pop(received.event_id, None)
