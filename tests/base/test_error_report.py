@@ -8,7 +8,7 @@ import pytest
 import redis
 import sqlmodel
 
-from zzol_relay.base.reporting.error_report import MAX_ERROR, MAX_TRACEBACK, report_error
+from zzol_relay.base.reporting.error_report import MAX_ERROR, MAX_TRACEBACK, redacted_reason, report_error
 from zzol_relay.base.reporting.masking import mask_url
 
 pytestmark = pytest.mark.quick
@@ -36,17 +36,27 @@ DATA = {
         ("too long: for your eyes only...", "too long: <data>"),
         ("no table\n[parameters: (2,)]", "no table"),
         ("mysql://ann:s3cret@db is away", "mysql://ann:***@db is away"),
-        ("404 for https://a.test/?to=erika%40example.com&n=7", "404 for https://a.test/?to=<data>&n=<data>"),
-        ("with url: /send?to=erika (Caused by)", "with url: /send?to=<data> (Caused by)"),
-        ("url='http://a.test?to[]=o'neil,b&empty='.", "url='http://a.test?to[]=<data>&empty='."),
+        ("404 for https://a.test/?to=erika%40example.com&n=7", "404 for https://a.test/<data>"),
+        ("503 for url: HTTPS://a.test:8443/hooks/KEY/send", "503 for url: HTTPS://a.test:8443/<data>"),
+        ("(see http://[::1]/KEY), or wss://b.test#KEY.", "(see http://[::1]/<data>), or wss://b.test/<data>."),
+        ("for url 'https://KEY@a.test/o'neil KEY', twice", "for url 'https://a.test/<data>', twice"),
+        ("http://a.test and http://b.test/ need http://", "http://a.test and http://b.test/ need http://"),
+        ("http://ann:12/cret@h http://ann:s3/cret@h", "http://ann/<data> http://<data>"),
+        ("https://Zoë.test/KEY", "https://<data>.test/<data>"),
+        ("exceeded with url: /bot1:KEY/send?to=erika (Caused by X)", "exceeded (Caused by X)"),
+        ("exceeded with url: /KEY", "exceeded"),
+        ("url='http://a.test?to[]=o'neil,b&empty='.", "url='http://a.test/<data>'."),
+        ("url='ftp://a.test?to[]=o'neil,b&empty='.", "url='ftp://a.test?to[]=<data>&empty='."),
         ("(see /a?next=/b?c=d#e), twice", "(see /a?next=<data>), twice"),
         ("no /find?erika%40example.com", "no /find?<data>"),
         ("/a?note=for your eyes only, Bob&password=x", "/a?note=<data>&password=***"),
         ("mysql://ann:s3?c=ret@db", "mysql://ann:***@<data>"),
-        ("http://h:80/?to=a@b.com&n=7 failed", "http://h:***@<data>&n=<data> failed"),
-        ("'http://h:80/?to=a@b.com Erika'", "'http://h:***@<data>'"),
-        ("http://ann:s3cret@h/?to=a@b.com", "http://ann:***@<data>"),
-        ("http://h/?to=a@b.com", "http://h/?to=<data>"),
+        ("http://h:80/?to=a@b.com&n=7 failed", "http://h/<data> failed"),
+        ("ftp://h:80/?to=a@b.com&n=7 failed", "ftp://h:***@<data>&n=<data> failed"),
+        ("'ftp://h:80/?to=a@b.com Erika'", "'ftp://h:***@<data>'"),
+        ("http://ann:s3cret@h/?to=a@b.com", "http://h/<data>"),
+        ("ftp://ann:s3cret@h/?to=a@b.com", "ftp://ann:***@<data>"),
+        ("ftp://h/?to=a@b.com", "ftp://h/?to=<data>"),
         ("is it in /tmp? x=1 & y=?", "is it in /tmp? x=1 & y=?"),
         ("bad URL '/a?name=Erika Muster' (found ' ')", "bad URL '/a?name=<data>' (found ' ')"),
         ("half a character: \ud83d", "half a character: ?"),
@@ -54,6 +64,13 @@ DATA = {
 )
 def test_a_message_has_no_data_and_no_password(message, shown):
     assert report_error(ValueError(message), DATA).text == f"ValueError: {shown}"
+
+
+def test_a_source_line_and_a_rejection_hide_the_path_of_a_url():
+    with pytest.raises(ValueError) as raised:
+        int("https://a.test/hooks/KEY")
+    assert report_error(raised.value).traceback.endswith('int("https://a.test/<data>")')
+    assert redacted_reason(raised.value, None).endswith("'https://a.test/<data>'")
 
 
 def test_the_location_is_the_last_line_of_the_application():

@@ -61,13 +61,28 @@ unknown, and the match extends to the end of the line.
 """
 _QUERY_VALUE = re.compile(
     r"""
-    ( [?&] [^\s"?&=]+ =                 # A name. The host is optional, because urllib3 quotes only the path.
+    ( [?&] [^\s"?&=]+ =                 # A name. The host is optional, because a message may quote only the path.
     | / [^\s"?/]* \? (?![^\s"?&=]+=) )  # Or a query that begins without a name.
     [^\s"&]* [^\s"&'),.:;\]]            # Punctuation after the value belongs to the message.
     """,
     re.VERBOSE,
 )
 _QUOTED_URL = re.compile(r"""(['"])(?:\w+:)?/[^\s'"?]*\?.*?\1""")
+_HTTP_URL = re.compile(
+    rf"""
+    (?P<quote> ['"] )?
+    (?P<scheme> (?: https? | wss? | {HIDDEN} ) :// )     # The event's data may have contained the scheme.
+    (?P<rest>
+        (?(quote) .*? (?= (?P=quote) (?: [\s,.:;)\]}}] | $ ) | $ )  # A quoted URL may contain spaces.
+        | (?: \S* [^\s'"),.:;] )? )                      # Punctuation after the URL belongs to the message.
+    )
+    """,
+    re.VERBOSE | re.IGNORECASE | re.MULTILINE,
+)
+_HOST_AND_PATH = re.compile(
+    rf"(?:[^/?#]*@)?(?P<host>(?:[\w.-]|{HIDDEN})+|\[[\w:.]+\])(?P<port>:(?:\d+|{HIDDEN}))?(?P<path>[/?#].*)?"
+)
+_URLLIB3_PATH = re.compile(r" with url: .*?(?= \(Caused by |$)", re.MULTILINE)
 _STATEMENT = re.compile(r"\[(?:SQL|parameters): ")
 """Matches the start of the statement or the parameters that SQLAlchemy appends to a database error."""
 _MAX_WRAPPERS = 20
@@ -122,7 +137,7 @@ def _application_frames(frames: traceback.StackSummary, package: str) -> list[tr
 
 
 def _format_frame(frame: traceback.FrameSummary) -> str:
-    return f"{_location(frame)}\n    {(frame.line or '')[:120]}"
+    return f"{_location(frame)}\n    {_without_http_paths(frame.line or '')[:120]}"
 
 
 def _causes(error: BaseException) -> Iterator[tuple[str, BaseException]]:
@@ -161,12 +176,12 @@ def _format_causes(error: BaseException, package: str, max_chars: int) -> str:
 def redacted_message(error: BaseException, *data: object) -> str:
     """Return the first line of the error message, followed by any fields that failed Pydantic validation.
 
-    The given event ``data``, values quoted by the database, and URL query values are redacted.
+    The given event ``data``, values quoted by the database, the paths of HTTP URLs and query values are redacted.
     """
     message = _without_database_values(_first_line(error))
     for of_one_event in data:
         message = redact_data(of_one_event, message)
-    message = _without_query_values(message)
+    message = _without_query_values(_without_http_paths(message))
     if fields := invalid_fields(error):
         message += f": {', '.join(fields)}"[:MAX_ERROR]
     return message
@@ -182,12 +197,28 @@ def redacted_reason(rejection: BaseException, data: object) -> str:
         message = message[: statement.start()].rstrip()
     message = "\n".join(map(_without_database_values, message.split("\n")))
     message = redact_data(data, message)
-    return _without_query_values(message)
+    return _without_query_values(_without_http_paths(message))
 
 
 def _without_database_values(line: str) -> str:
     line = _QUOTED_IN_TRANSLATION.sub(rf"\g<before>'{HIDDEN}'", line)
     return _QUOTED_BY_DATABASE.sub(rf"\1'{HIDDEN}'", line)
+
+
+def _without_http_paths(message: str) -> str:
+    """Keep only the scheme and host of each HTTP URL, because many services put their API key in the path."""
+    message = _URLLIB3_PATH.sub("", message)
+    return _HTTP_URL.sub(lambda url: (url["quote"] or "") + url["scheme"] + _host_only(url["rest"]), message)
+
+
+def _host_only(address: str) -> str:
+    parts = _HOST_AND_PATH.fullmatch(address)
+    if parts is None:
+        return HIDDEN if address else ""
+    path = parts["path"] or ""
+    # In "ann:123/4@host", what looks like a port is the start of a password.
+    port = "" if "@" in path else parts["port"] or ""
+    return parts["host"] + port + (path if path in ("", "/") else f"/{HIDDEN}")
 
 
 def _without_query_values(message: str) -> str:
