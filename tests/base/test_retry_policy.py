@@ -1,9 +1,13 @@
 """When to try again, and how many events to try at once."""
 
+from datetime import UTC, datetime, timedelta, timezone
+from email.utils import format_datetime
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from zzol_relay import ConfigurationError, RetryLater
 from zzol_relay.base.retry_policy import backoff, batch_limit, throttle_delay
 
 pytestmark = pytest.mark.quick
@@ -29,3 +33,24 @@ def test_batches_shrink_with_each_attempt_until_the_last_is_made_alone(attempts,
     if 0 < attempts == max_attempts - 1:
         assert batch_limit(attempts, batch_rows, max_attempts) == 1
     assert 1 <= batch_limit(attempts + 1, batch_rows, max_attempts) <= batch_limit(attempts, batch_rows, max_attempts)
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda moment: moment.astimezone(timezone(timedelta(hours=9))),
+        lambda moment: format_datetime(moment, usegmt=True),
+        lambda moment: moment.ctime(),
+    ],
+    ids=["datetime", "HTTP date", "HTTP date without a time zone"],
+)
+@pytest.mark.parametrize(("seconds", "delay"), [(600, 600), (-600, 0), (86_400, 3600)])
+def test_retry_later_accepts_the_time_of_the_retry(write, seconds, delay):
+    moment = datetime.now(UTC) + timedelta(seconds=seconds)
+    assert RetryLater(after=write(moment)).after == pytest.approx(delay, abs=10)
+
+
+@pytest.mark.parametrize("after", [datetime(2030, 1, 1), "soon", "Wed, 32 Oct 2030 07:28:00 GMT"])
+def test_retry_later_refuses_an_unclear_time(after):
+    with pytest.raises(ConfigurationError, match="RetryLater: after"):
+        RetryLater(after=after)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
+import time
+from datetime import datetime, timedelta
 
-from zzol_relay.base.config.parsing.times import to_timeout
+from zzol_relay.base.config.parsing.times import Duration, http_date, to_timeout, to_timestamp
 from zzol_relay.base.errors import RelayError, reduce_without_constructor
 
 _MAX_RETRY_DELAY_SECONDS = 3600.0
@@ -19,17 +20,26 @@ class RetryLater(RelayError):  # noqa: N818 - a request, not a mistake
     the retry, while other channels continue. Operators see the event in the list of retries, along with your
     ``reason``. If you omit the reason, they see the exception that you raised this one from.
 
-    ``after`` is the delay, such as ``30`` (seconds), ``"5m"`` or a ``timedelta``, and is capped at one hour. The event
-    may be retried sooner if the process restarts.
+    ``after`` is the delay, such as ``30`` (seconds), ``"5m"`` or a ``timedelta``, or the time of the retry, as an HTTP
+    date or a ``datetime`` with a time zone. You can therefore pass any ``Retry-After`` header. The delay is capped at
+    one hour, and the event may be retried sooner if the process restarts.
     """
 
-    def __init__(self, reason: str = "", *, after: float | str | timedelta) -> None:
-        seconds = to_timeout("RetryLater: after", after)
+    def __init__(self, reason: str = "", *, after: float | str | timedelta | datetime) -> None:
+        seconds = _seconds_until("RetryLater: after", after)
         super().__init__(reason or "the handler has asked to wait")
         self.reason = reason
         self.after = min(seconds, _MAX_RETRY_DELAY_SECONDS)
 
     __reduce__ = reduce_without_constructor
+
+
+def _seconds_until(name: str, after: Duration | datetime) -> float:
+    if isinstance(after, datetime):
+        after = to_timestamp(name, after) - time.time()
+    elif isinstance(after, str) and (date := http_date(after)) is not None:
+        after = date - time.time()
+    return to_timeout(name, after)
 
 
 def backoff(failures: int, jitter: float, *, base: float, cap: float) -> float:

@@ -15,14 +15,12 @@ from __future__ import annotations
 
 import base64
 import dataclasses
-import email.utils
 import hashlib
 import hmac
 import re
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from datetime import UTC
 from typing import Annotated, Any
 
 import msgspec
@@ -30,6 +28,7 @@ from msgspec import Meta
 
 from zzol_relay.base.config.parsing.key_forms import unwrapped
 from zzol_relay.base.config.parsing.placeholders import refuse_placeholder
+from zzol_relay.base.config.parsing.times import http_date
 from zzol_relay.base.config.parsing.values import read
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.inbound_event import InboundEvent
@@ -161,21 +160,12 @@ def retry_after(headers: Mapping[str, str], now: float) -> float:
     text = headers.get("Retry-After", "").strip()
     if re.fullmatch(r"[0-9]+(\.[0-9]+)?", text):
         return min(float(text), _MAX_RETRY_AFTER_SECONDS)
-    until = _time_of(text)
+    until = http_date(text)
     if until is None:
         return 0.0
     # Measure from the response's Date header, because the backend's clock may differ from ours.
-    its_now = _time_of(headers.get("Date", "")) or now
+    its_now = http_date(headers.get("Date", "")) or now
     return max(0.0, min(until - its_now, _MAX_RETRY_AFTER_SECONDS))
-
-
-def _time_of(text: str) -> float | None:
-    """Parse an HTTP date, or return None. All three HTTP date formats are in UTC, but one omits the time zone."""
-    try:
-        date = email.utils.parsedate_to_datetime(text)
-        return date.replace(tzinfo=date.tzinfo or UTC).timestamp()
-    except (ValueError, OverflowError):
-        return None
 
 
 def _key(where: str, secret: object) -> bytes:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import email.utils
 import math
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from zzol_relay.base.config.parsing.values import duration
@@ -68,6 +69,15 @@ def to_timestamp(name: str, value: Moment) -> float:
             " example, datetime.now(UTC) + timedelta(hours=2)"
         )
     return _checked(name, value, unlimited=False)
+
+
+def http_date(text: str) -> float | None:
+    """Return an HTTP date as a Unix time, or None. All three formats are in UTC, but one omits the time zone."""
+    try:
+        date = email.utils.parsedate_to_datetime(text)
+        return date.replace(tzinfo=date.tzinfo or UTC).timestamp()
+    except (ValueError, OverflowError):
+        return None
 
 
 def _checked(name: str, seconds: float, unlimited: bool) -> float:
