@@ -1,5 +1,6 @@
 """``FlaskRelay`` in one process. tests/docs/test_existing_app.py runs it under gunicorn."""
 
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -14,7 +15,7 @@ from tests.support.consumers import ORDERS, add_numbers, group_is_done, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.neighbours import list_production
 from tests.support.outbox import column, execute
-from tests.support.waiting import wait_until
+from tests.support.waiting import MAX_WAIT, wait_until
 from zzol_relay import ConfigurationError, InboundEvent, Relay, Stream, UnknownStreamError
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.deployment.sql.instances import InstanceStore
@@ -137,6 +138,33 @@ def test_a_task_and_its_callback_each_have_an_application_context(db, relay, cre
 
 
 @pytest.mark.extended
+def test_tasks_leave_connections_for_requests_and_wait_only_if_they_need_one(db, relay, create_app, redis_client):
+    started, connected, ended, gate = [], [], [], threading.Event()
+
+    def call(event):
+        db.session.scalar(text("SELECT 1"))
+        db.session.commit()
+        started.append(event)
+        wait_until(lambda: len(started) == 8)
+        connected.append(db.session.scalar(text("SELECT 1")))
+        ended.append(gate.wait(MAX_WAIT))
+
+    for name in ("mail", "push"):
+        relay.task(name, stream="orders", concurrency=4, max_attempts=1)(call)
+    for channel in "ABCD":
+        add_numbers(redis_client, channel, [1])
+    pool = {"pool_size": 5, "max_overflow": 0, "pool_timeout": 1}
+    with create_app(SQLALCHEMY_ENGINE_OPTIONS=pool).app_context():
+        relay.start()
+        try:
+            share = process_of(relay.current).pool_share
+            wait_until(lambda: len(connected) > 4 or (len(connected), len(share._waiting)) == (4, 4))
+            assert db.session.scalar(text("SELECT 2")) == 2
+        finally:
+            gate.set()
+    wait_until(lambda: len(ended) == 8)
+
+
 def test_a_handler_gets_its_declared_model(db, relay, create_app):
     class Paid(BaseModel):
         cents: int

@@ -24,6 +24,7 @@ from zzol_relay.consumers.consumer import timeout_needs_async
 from zzol_relay.consumers.targets import HandlerFunction
 from zzol_relay.flask.contexts import in_app_context, session_class_of
 from zzol_relay.flask.lifecycle import DeclaredListener, Lifecycle
+from zzol_relay.flask.task_connections import within_pool_share
 from zzol_relay.outbox.recurring.schedule import new_schedule
 from zzol_relay.outbox.target import Target
 from zzol_relay.subscriptions.subscription import Listener, Loss
@@ -199,7 +200,7 @@ class FlaskRelay:
                     upcast=None if upcast is None else in_app_context(lifecycle.app, upcast),
                     **options,
                 )
-                register(in_app_context(lifecycle.app, function))
+                register(within_pool_share(lifecycle.relay, self._db, name, in_app_context(lifecycle.app, function)))
 
             self._add(declare)
             return function

@@ -132,6 +132,17 @@ class PoolShare:
             self._end(request)
             _has_slot.reset(token)
 
+    @contextmanager
+    def lazy_slot(self, consumer: str) -> Iterator[LazySlot]:
+        """Provide a slot for code that needs a connection only at times, or not at all."""
+        slot = LazySlot(self, consumer)
+        token = _has_slot.set(True)
+        try:
+            yield slot
+        finally:
+            slot.close()
+            _has_slot.reset(token)
+
     def _request(self, request: _Request) -> _Request:
         with self._lock:
             if self._may_start(request):
@@ -197,3 +208,52 @@ class PoolShare:
             f"consumers and snapshots have used or reserved their {max_slots} connections of your engine's pool for"
             f" {self._timeout} s; look for a slow handler or snapshot, or raise pool_size"
         )
+
+
+class LazySlot:
+    """A slot that is held only while it has users, such as open transactions. Thread-safe.
+
+    It's for a task's call, which may have had its effect already. ``acquire`` therefore waits for other calls to end,
+    instead of failing after ``pool_timeout``.
+    """
+
+    def __init__(self, share: PoolShare, consumer: str) -> None:
+        self._share = share
+        self._consumer = consumer
+        self._lock = threading.RLock()
+        self._users: set[object] = set()
+        self._request: _Request | None = None
+        self._is_closed = False
+
+    def acquire(self, user: object) -> None:
+        with self._lock:
+            if self._is_closed:
+                return
+            self._users.add(user)
+            if self._request is None:
+                self._request = self._share._request(_Request(self._consumer, is_replay=False, for_snapshot=False))
+            granted = self._request.granted
+        if granted is not None:
+            granted.result()
+        if self._share._used > self._share.max_slots // 2:
+            self._share._return_kept()
+
+    def release(self, user: object) -> None:
+        with self._lock:
+            self._users.discard(user)
+            if not self._users:
+                self._end()
+
+    def close(self) -> None:
+        with self._lock:
+            self._is_closed = True
+            self._end()
+
+    def _end(self) -> None:
+        request = self._request
+        self._request = None
+        if request is not None:
+            self._share._end(request)
+            # Don't leave a thread waiting that has outlived its call.
+            if request.granted is not None and not request.granted.done():
+                request.granted.set_result(None)
