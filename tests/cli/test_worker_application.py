@@ -14,7 +14,7 @@ from zzol_relay import Stream, migrate
 from zzol_relay.embedded import free_port
 
 APPLICATION = """
-import asyncio, multiprocessing, os, pathlib, subprocess, time
+import asyncio, multiprocessing, os, pathlib, subprocess, threading, time
 from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import create_async_engine
 from zzol_relay import Relay, Stream
@@ -42,7 +42,13 @@ def end_children():
     fork.join()
     print("children", program.wait(), fork.exitcode)
 
-if is_async:
+if os.environ["KIND"] == "task":
+    together = threading.Barrier(40, lambda: print("handling"))
+
+    @relay.task("seen", stream="room", concurrency=40)
+    async def call(event):
+        await asyncio.to_thread(together.wait)
+elif is_async:
     @relay.consumer("seen", stream="room")
     async def handle(session, event):
         if event.type == "blocking":
@@ -70,9 +76,10 @@ def start(tmp_path, engine, make_relay, child_env, run_child):
     execute(engine, "CREATE TABLE seen (type VARCHAR(20))")
     producer = make_relay(engine, [Stream(name="room", groups=True)], start=False, mode="polling")
 
-    def start(kind, type, *options, **env):
+    def start(kind, type, *options, channels=("A",), **env):
         with producer.begin(engine) as connection:
-            producer.record(connection, "room:A", type)
+            for channel in channels:
+                producer.record(connection, f"room:{channel}", type)
         # As in the installed program, the current folder is not on the path.
         script = f"    import os, sys; sys.path.remove(''); os.chdir({str(tmp_path)!r}){WORKER}"
         child = run_child(script, "worker", "game.app:relay", *options, KIND=kind, **child_env, **env)
@@ -96,6 +103,14 @@ def test_the_worker_polls_consumes_and_lets_a_handler_finish(kind, start, engine
     assert column(engine, "SELECT type FROM seen") == ["created"]
     assert "relay stopped" in child.lines[-1]
     assert not any("is not served" in line or "Traceback" in line for line in child.lines)
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+def test_to_thread_has_a_thread_for_each_call(start):
+    child = start("task", "created", channels=range(40))
+    child.kill(signal.SIGTERM)
+    assert child.wait(60) == 0
 
 
 @pytest.mark.release

@@ -22,6 +22,7 @@ from zzol_relay.base.errors import ConfigurationError, RelayError
 from zzol_relay.base.log import get_logger
 from zzol_relay.cli import logs
 from zzol_relay.cli.failures import Exit
+from zzol_relay.consumers.default_executor import size_default_executor
 
 _log = get_logger(logs.IMPORT_LOGGER)
 
@@ -158,7 +159,9 @@ class RelayOnLoop:
             self._relay.stop()
 
     async def _run(self) -> None:
-        engine = process_of(self._relay).engine
+        process = process_of(self._relay)
+        engine = process.engine
+        size_default_executor(asyncio.get_running_loop(), process.consumers.declared.values(), self._relay.settings)
         try:
             async with self._relay:
                 await asyncio.wrap_future(self._stopping)
