@@ -2,15 +2,17 @@
 
 import asyncio
 import contextlib
+import itertools
 
 import pytest
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.consumers.stopping import shorten_stops
-from tests.support.consumers import KEY, add_entry, group_is_done, pending, write
+from tests.support.consumers import FAST, KEY, add_entry, group_is_done, order, pending, record, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import until
-from zzol_relay import RetryLater
+from zzol_relay import RetryLater, Stream
+from zzol_relay.base.redis.keys import shard_of, stream_keys
 
 pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("effects", "start_consumer")]
 
@@ -118,3 +120,50 @@ async def test_a_handover_before_the_stop_costs_nothing_either(payouts, effects,
     async with payouts.running():
         await until(lambda: effects.count() or payouts.given_up)
     assert (effects.all(), payouts.given_up) == ([("A", 1)], [])
+
+
+async def test_a_stop_releases_an_idle_shard_while_a_call_runs_in_another(make_relay, engine, redis_client):
+    relay = make_relay(engine, [Stream(name="orders", groups=True, shards=2)], start=False, **FAST)
+    channels = (f"orders:{number}" for number in itertools.count())
+    busy = next(channel for channel in channels if shard_of(channel, 2) == 0)
+    leases = [f"{key}:group:billing:turn" for key in stream_keys(relay.settings.key_prefix, "orders", 2)]
+    runs, gate, ended = asyncio.Event(), asyncio.Event(), []
+
+    @relay.task("billing", stream="orders")
+    async def pay(event):
+        runs.set()
+        ended.append(await gate.wait())
+
+    async def finish_the_call():
+        await until(lambda: not redis_client.exists(leases[1]))
+        is_leased = redis_client.exists(leases[0])
+        gate.set()
+        return is_leased
+
+    async with relay:
+        await asyncio.to_thread(record, relay, engine, [order(busy.partition(":")[2], 1)])
+        await until(lambda: runs.is_set() and redis_client.exists(*leases) == 2)
+        finishing = asyncio.create_task(finish_the_call())
+    assert (await finishing, ended, redis_client.exists(*leases)) == (1, [True], 0)
+
+
+async def test_a_call_that_ignores_its_cancellation_gets_its_attempt_back(make_shop, redis_client, monkeypatch):
+    shorten_stops(monkeypatch)
+    relay = make_shop()
+    runs, given_back = asyncio.Event(), []
+
+    @relay.task("billing", stream="orders")
+    async def pay(event):
+        runs.set()
+        # The stop cancels the call twice a second. A worker command would exit before the last round.
+        for _ in range(20):
+            with contextlib.suppress(asyncio.CancelledError):
+                await until(lambda: pending(redis_client)[0]["times_delivered"] == 0)
+                given_back.append(True)
+                break
+        raise asyncio.CancelledError
+
+    add_entry(redis_client, "A", 1)
+    async with relay:
+        await until(runs.is_set)
+    assert given_back

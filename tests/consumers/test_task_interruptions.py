@@ -179,7 +179,10 @@ def test_a_call_that_outlasts_the_stop_is_repeated(start_task, service, effects,
     relay.stop()
     assert [one["times_delivered"] for one in pending(redis_client)] == [0, 0]
     assert "another process may repeat a task's call" in caplog.text
+    assert redis_client.pttl(f"{KEY}:group:billing:turn") > 0
     service.gate.set()
+    # Skip the wait for the lease to expire.
+    redis_client.delete(f"{KEY}:group:billing:turn", f"{KEY}:group:billing:members")
     start_task(on_success=book)
     effects.wait_for(2)
     assert (service.of("A"), effects.of("A")) == ([1, 1, 2], [10, 20])

@@ -30,6 +30,9 @@ class StopReasons:
         self._reasons: queue.SimpleQueue[signal.Signals | BaseException] = queue.SimpleQueue()
         for number in STOP_SIGNALS:
             signal.signal(number, lambda number, frame: self.add(signal.Signals(number)))
+        # Reset the handlers in forked children (from multiprocessing, say), or only SIGKILL could end them.
+        if hasattr(os, "register_at_fork"):
+            os.register_at_fork(after_in_child=end_on_next_signal)
 
     def add(self, reason: signal.Signals | BaseException) -> None:
         self._reasons.put(reason)

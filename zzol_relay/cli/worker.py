@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import functools
 import gc
-import os
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from importlib.util import find_spec
@@ -21,16 +19,15 @@ from zzol_relay.base.database.migrate import current_revision, pending_revisions
 from zzol_relay.base.errors import ConfigurationError, SchemaError
 from zzol_relay.base.events.event import Event
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.signals import StopReasons, end_on_next_signal, wait_for_duplicates
 from zzol_relay.cli.application import RelayOnLoop, import_relay
 from zzol_relay.cli.context import Options, make_relay, open_relay, options_of
-from zzol_relay.cli.failures import Exit, explain
+from zzol_relay.cli.failures import explain
+from zzol_relay.cli.shutdown import run_until_stopped
 from zzol_relay.cli.worker_settings import with_worker_settings
 
 _log = get_logger("zzol_relay.cli")
 
 _STOP_TIMEOUT_SECONDS = 9.5
-_EXIT_GRACE_SECONDS = 1.5
 
 
 def worker(
@@ -68,6 +65,7 @@ def worker(
     options = options_of(context)
     options.start_logging("info")
     run: Callable[[], object]
+    stop_within: float | None
     if application is None:
         relay = _relay_with_schedules(options) if options.file.get("recurring") else make_relay(options.settings)
         # If a signal has already stopped the relay, restart=False keeps this call from starting it.
@@ -78,35 +76,17 @@ def worker(
         relay = _relay_of(application, options)
         on_loop = RelayOnLoop(relay)
         run, stop = on_loop.run, on_loop.stop
-        stop_within = relay.settings.shutdown_timeout + _EXIT_GRACE_SECONDS
+        stop_within = None
     # Keep the garbage collector from rescanning the imported modules, which slows down draining a backlog.
     gc.freeze()
-    stop_reasons = StopReasons()
-    # Reset the signal handlers in forked children (from multiprocessing, say), or only SIGKILL could end them.
-    if hasattr(os, "register_at_fork"):
-        os.register_at_fork(after_in_child=end_on_next_signal)
 
     def check_and_run() -> None:
-        try:
-            _check_schema(relay)
-            run()
-        except BaseException as error:
-            stop_reasons.add(error)
+        _check_schema(relay)
+        run()
 
     # Serve the probes while the relay starts, runs and stops.
     with nullcontext() if probe_port is None else _probes(relay, probe_host, probe_port):
-        try:
-            # Start on another thread, so that signals are handled even while startup is waiting for the database.
-            threading.Thread(target=check_and_run, daemon=True).start()
-            first = stop_reasons.wait()
-            _force_exit_after(stop_within)
-            wait_for_duplicates(first)
-            end_on_next_signal()
-            if isinstance(first, BaseException):
-                raise first
-            _log.info("stopping", extra={"signal": first.name})
-        finally:
-            stop()
+        run_until_stopped([relay], check_and_run, stop, stop_within=stop_within)
 
 
 def recover(context: typer.Context) -> None:
@@ -191,16 +171,3 @@ def _check_schema(relay: Relay) -> None:
         raise SchemaError(CONVERT_FIRST)
     if not fits:
         raise SchemaError("the relay's tables are missing or too old; run 'zzol-relay migrate'")
-
-
-def _force_exit_after(seconds: float) -> None:
-    def end() -> None:
-        _log.error(
-            "this worker could not stop in time and is exiting; other workers take over its events when its"
-            " claims expire"
-        )
-        os._exit(Exit.FAILED)
-
-    timer = threading.Timer(seconds, end)
-    timer.daemon = True
-    timer.start()

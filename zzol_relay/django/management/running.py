@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import threading
 from argparse import ArgumentParser
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -13,11 +12,12 @@ from django.core.management.base import BaseCommand, CommandError
 
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
+from zzol_relay.base.background.threads import call_on_thread
 from zzol_relay.base.errors import ConfigurationError, RelayError
 from zzol_relay.base.log import get_logger
-from zzol_relay.base.signals import StopReasons, end_on_next_signal, wait_for_duplicates
 from zzol_relay.cli import logs
 from zzol_relay.cli.failures import explain
+from zzol_relay.cli.shutdown import run_until_stopped
 from zzol_relay.django.config import alias_of, configs
 from zzol_relay.django.relays import stop_relays
 from zzol_relay.metrics import Metrics
@@ -70,24 +70,22 @@ def _serve_probes(relays: Sequence[Relay], host: str, port: int, probes: ExitSta
 
 
 def _run(relays: Sequence[Relay]) -> None:
-    stop_reasons = StopReasons()
+    run_until_stopped(relays, lambda: _start(relays), lambda: _stop(relays))
 
-    def start() -> None:
-        try:
-            for relay in relays:
-                # Don't restart a relay that a signal has already stopped.
-                process_of(relay).start(restart=False)
-        except Exception as error:
-            stop_reasons.add(error)
 
+def _start(relays: Sequence[Relay]) -> None:
+    for relay in relays:
+        # Don't restart a relay that a signal has already stopped.
+        process_of(relay).start(restart=False)
+
+
+def _stop(relays: Sequence[Relay]) -> None:
+    # Stop the relays together, or one slow handler would use up the time of the other databases' consumers.
+    others = [call_on_thread(relay.stop, name="zzol-relay-stop") for relay in relays[1:]]
     try:
-        # Start on another thread, so that signals are handled even while startup is waiting for a server.
-        threading.Thread(target=start, name="zzol-relay-start", daemon=True).start()
-        first = stop_reasons.wait()
-        wait_for_duplicates(first)
-        end_on_next_signal()
-        if isinstance(first, BaseException):
-            raise first
-        _log.info("stopping", extra={"signal": first.name})
+        relays[0].stop()
     finally:
-        stop_relays()
+        for stop in others:
+            stop.result()
+    # A handler may have started another database's relay by recording an event.
+    stop_relays()

@@ -1,0 +1,91 @@
+"""How the process of ``zzol_consumers`` ends."""
+
+import signal
+
+import pytest
+from sqlalchemy import create_engine
+
+from tests.support.consumers import KEY, add_numbers, pending
+from tests.support.databases import ON_ONE_DATABASE
+from zzol_relay import Relay, Stream, migrate
+from zzol_relay.base.redis.keys import stream_keys
+
+pytestmark = [pytest.mark.extended, ON_ONE_DATABASE]
+
+CONSUMERS = """
+import multiprocessing, time
+from zzol_relay.django import task
+
+def end_a_child():
+    ours, theirs = multiprocessing.Pipe()
+    fork = multiprocessing.get_context("fork").Process(target=lambda: (theirs.send(1), time.sleep(20)))
+    fork.start()
+    ours.recv()
+    fork.terminate()
+    fork.join()
+    print("child", fork.exitcode)
+
+@task("billing", stream="orders")
+def bill(event):
+    if event.key == "child":
+        end_a_child()
+    else:
+        print("calling")
+        time.sleep(600)
+
+@task("mail", stream="mails", using="other")
+def mail(event):
+    print("calling")
+    time.sleep(600)
+"""
+
+MANAGE = """
+import os, sys
+from tests.django.project import settings, shop
+
+shop.__path__.append(os.environ["FOLDER"])
+settings.DATABASES["other"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": os.environ["FOLDER"] + "/other.db"}
+usual = {"redis_url": os.environ["REDIS_URL"], "shutdown_timeout": float(os.environ["SHUTDOWN_TIMEOUT"])}
+settings.ZZOL_RELAY = [
+    {"database": "default", "streams": {"orders": {"groups": True}}, **usual},
+    {"database": "other", "streams": {"mails": {"groups": True}}, "key_prefix": "other", **usual},
+]
+from django.core.management import execute_from_command_line
+execute_from_command_line()
+"""
+
+
+@pytest.fixture
+def start(project, run_child, django_env, tmp_path):
+    (tmp_path / "consumers.py").write_text(CONSUMERS)
+    migrate(f"sqlite:///{tmp_path}/other.db")
+
+    def start(*arguments, shutdown_timeout="1"):
+        env = {"FOLDER": str(tmp_path), "SHUTDOWN_TIMEOUT": shutdown_timeout, **django_env}
+        return run_child(MANAGE, "zzol_consumers", *arguments, **env)
+
+    return start
+
+
+def test_hung_calls_do_not_delay_the_exit_and_cost_no_attempt(start, redis_client, redis_server, tmp_path):
+    add_numbers(redis_client, "A", [1])
+    engine = create_engine(f"sqlite:///{tmp_path}/other.db")
+    other = Relay(engine, [Stream("mails", groups=True)], redis_url=redis_server.url, key_prefix="other")
+    with other, other.begin(engine) as connection:
+        other.record(connection, "mails:A", "due")
+    engine.dispose()
+    # One after the other, the two relays would take longer to stop than the process has.
+    worker = start(shutdown_timeout="4")
+    worker.wait_for_line("calling", count=2)
+    worker.kill(signal.SIGTERM)
+    assert worker.wait(15) == 1
+    for name, key in (("billing", KEY), ("mail", *stream_keys("other", "mails", 1))):
+        assert [one["times_delivered"] for one in pending(redis_client, name, key)] == [0]
+        assert redis_client.exists(f"{key}:group:{name}:turn")
+
+
+def test_a_task_can_terminate_its_forked_child(start, redis_client):
+    add_numbers(redis_client, "child", [1])
+    worker = start("billing")
+    worker.wait_for_line("child")
+    assert "child -15" in worker.lines

@@ -1,0 +1,85 @@
+"""Run a worker command until it has to stop, and make sure that its process then exits in time."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Sequence
+
+from zzol_relay.app import Relay
+from zzol_relay.base.background.executors import are_calls_running
+from zzol_relay.base.log import get_logger
+from zzol_relay.base.signals import StopReasons, end_on_next_signal, wait_for_duplicates
+from zzol_relay.cli.failures import Exit
+
+_log = get_logger("zzol_relay.cli")
+
+_EXIT_GRACE_SECONDS = 1.5
+
+
+def run_until_stopped(
+    relays: Sequence[Relay],
+    start: Callable[[], object],
+    stop: Callable[[], object],
+    *,
+    stop_within: float | None = None,
+) -> None:
+    """Call ``start``, and call ``stop`` after SIGTERM, SIGINT or an error, which is then raised.
+
+    If the process is still alive ``stop_within`` seconds later, it exits with code 1, even in the middle of a call. The
+    default follows from the relays' ``shutdown_timeout``. A second signal ends the process immediately.
+    """
+    if stop_within is None:
+        stop_within = max(relay.settings.shutdown_timeout for relay in relays) + _EXIT_GRACE_SECONDS
+    reasons = StopReasons()
+
+    def run() -> None:
+        try:
+            start()
+        except BaseException as error:
+            reasons.add(error)
+
+    # Start the timer's thread now, because the process may have run out of threads when it has to stop.
+    forced_exit = _ForcedExit(stop_within)
+    try:
+        # Start on another thread, so that signals are handled even while startup is waiting for a server.
+        threading.Thread(target=run, name="zzol-relay-start", daemon=True).start()
+        first = reasons.wait()
+        forced_exit.begin()
+        wait_for_duplicates(first)
+        end_on_next_signal()
+        if not isinstance(first, BaseException):
+            _log.info("stopping", extra={"signal": first.name})
+    finally:
+        stop()
+    if isinstance(first, BaseException):
+        # A program that has called the command may handle the error, and go on.
+        if not are_calls_running():
+            forced_exit.cancel()
+        raise first
+
+
+class _ForcedExit:
+    """Ends the process some time after ``begin``. Python would otherwise wait for a hung call's thread forever."""
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+        self._has_begun = threading.Event()
+        self._is_canceled = threading.Event()
+        threading.Thread(target=self._wait, name="zzol-relay-forced-exit", daemon=True).start()
+
+    def begin(self) -> None:
+        self._has_begun.set()
+
+    def cancel(self) -> None:
+        self._is_canceled.set()
+
+    def _wait(self) -> None:
+        self._has_begun.wait()
+        if self._is_canceled.wait(self._seconds):
+            return
+        _log.error(
+            "this worker could not stop in time and is exiting; other workers take over its events when its"
+            " claims expire"
+        )
+        os._exit(Exit.FAILED)
