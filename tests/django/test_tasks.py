@@ -55,7 +55,7 @@ def test_options_and_mistakes(configure, sqlite_url):
     for function, options, message in (
         (transaction.atomic(coroutine), {}, "task 'pay': write a plain def"),
         (plain, {"on_success": lambda session, event, result: None}, "on_success must take the event and the result"),
-        (plain, {"timeout": 5}, "only for an async def"),
+        (plain, {"timeout": "soon"}, "timeout"),
         (plain, {"rate": "fast"}, "20/s"),
     ):
         with pytest.raises(ConfigurationError, match=message):
@@ -64,7 +64,8 @@ def test_options_and_mistakes(configure, sqlite_url):
         with pytest.raises(TypeError, match=option):
             task("pay", stream="orders", **{option: None})
 
-    task("pay", stream="orders", max_attempts=3)(plain)
+    task("pay", stream="orders", max_attempts=3, timeout="1m")(plain)
+    assert declared["pay"][1].target.thread_timeout == 60
     consumer("rank", stream="orders", concurrency=2)(plain)
     assert [(each.concurrency, each.max_attempts) for _, each in declared.values()] == [(20, 3), (2, None)]
     with pytest.raises(ConfigurationError, match="declared twice"):

@@ -89,3 +89,14 @@ def test_a_task_can_terminate_its_forked_child(start, redis_client):
     worker = start("billing")
     worker.wait_for_line("child")
     assert "child -15" in worker.lines
+
+
+def test_a_stuck_call_ends_the_worker_with_an_error_and_uses_an_attempt(start, redis_client, tmp_path):
+    impatient = "import zzol_relay.consumers.tasks.overdue as overdue; overdue._MIN_GRACE_SECONDS = 0"
+    (tmp_path / "consumers.py").write_text(CONSUMERS.replace('"orders"', '"orders", timeout=0.2') + impatient)
+    add_numbers(redis_client, "A", [1])
+    worker = start("billing", shutdown_timeout="2")
+    assert worker.wait(60) == 1
+    assert "a call of task billing has run for" in worker.errors
+    assert [one["times_delivered"] for one in pending(redis_client)] == [1]
+    assert redis_client.exists(f"{KEY}:group:billing:turn")

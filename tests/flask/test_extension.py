@@ -116,7 +116,7 @@ def test_a_task_and_its_callback_each_have_an_application_context(db, relay, cre
     def book(session, event, result):
         booked.append((db.session() is session, "cents" in g, result))
 
-    @relay.task("billing", stream="orders", concurrency=1, on_success=book)
+    @relay.task("billing", stream="orders", concurrency=1, timeout="1m", on_success=book)
     def pay(event: InboundEvent[Paid]):
         is_fresh = "cents" not in g
         g.cents = event.data.cents
@@ -129,6 +129,7 @@ def test_a_task_and_its_callback_each_have_an_application_context(db, relay, cre
     with pytest.raises(ConfigurationError, match="remove own_transaction"):
         relay.task("mail", stream="orders", on_success=book, own_transaction=False)
     with create_app().app_context():
+        assert process_of(relay.current).consumers.declared["billing"].target.thread_timeout == 60
         relay.start()
         for cents in (5, 7):
             relay.record(db.session, "orders:A", "paid", Paid(cents=cents))

@@ -7,6 +7,7 @@ import queue
 import signal
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
@@ -37,11 +38,13 @@ class StopReasons:
     def add(self, reason: signal.Signals | BaseException) -> None:
         self._reasons.put(reason)
 
-    def wait(self) -> signal.Signals | BaseException:
-        while True:
+    def wait(self, find_error: Callable[[], BaseException | None]) -> signal.Signals | BaseException:
+        """Return the first reason that is added, or that ``find_error`` returns. It's called twice a second."""
+        while (error := find_error()) is None:
             # Use a timeout, because a signal delivered to another thread doesn't wake this one.
             with suppress(queue.Empty):
                 return self._reasons.get(timeout=0.5)
+        return error
 
 
 def wait_for_duplicates(first: signal.Signals | BaseException) -> None:

@@ -7,7 +7,9 @@ import threading
 from collections.abc import Callable, Sequence
 
 from zzol_relay.app import Relay
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.background.executors import are_calls_running
+from zzol_relay.base.errors import RelayError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.signals import StopReasons, end_on_next_signal, wait_for_duplicates
 from zzol_relay.cli.failures import Exit
@@ -44,7 +46,7 @@ def run_until_stopped(
     try:
         # Start on another thread, so that signals are handled even while startup is waiting for a server.
         threading.Thread(target=run, name="zzol-relay-start", daemon=True).start()
-        first = reasons.wait()
+        first = reasons.wait(lambda: _stuck_call(relays))
         forced_exit.begin()
         wait_for_duplicates(first)
         end_on_next_signal()
@@ -57,6 +59,14 @@ def run_until_stopped(
         if not are_calls_running():
             forced_exit.cancel()
         raise first
+
+
+def _stuck_call(relays: Sequence[Relay]) -> RelayError | None:
+    for relay in relays:
+        if (call := process_of(relay).consumers.stuck_call) is not None:
+            _log.error("a call is far beyond its timeout, so this worker stops to end it", extra={"call": call})
+            return RelayError(call)
+    return None
 
 
 class _ForcedExit:

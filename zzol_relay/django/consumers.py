@@ -137,7 +137,8 @@ def task(
     ``CONN_MAX_AGE``. The callbacks take no session: ``on_success(event, result)`` and ``on_give_up(event, error)`` run
     inside ``transaction.atomic()``, like a handler of ``consumer``, which also explains ``using``.
 
-    See ``Relay.task`` for the other arguments and ``options``. ``timeout`` and ``session_class`` aren't supported.
+    See ``Relay.task`` for the other arguments and ``options``, such as ``timeout``. ``session_class`` isn't
+    supported.
     """
     if unknown := sorted(options.keys() - _TASK_OPTIONS):
         raise TypeError(f"task() got an unexpected keyword argument {unknown[0]!r}")
