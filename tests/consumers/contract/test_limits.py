@@ -12,6 +12,7 @@ from tests.consumers.contract.service import OK, Hang
 from tests.consumers.contract.ways import FIRST, REPLAY, RESTART, RETRY
 from tests.support.consumers import hold
 from tests.support.waiting import wait_until
+from zzol_relay import stream_keys
 
 pytestmark = pytest.mark.regular
 
@@ -117,7 +118,7 @@ def test_a_hung_call_holds_up_only_its_channel(job):
 @every_case(slow=True)
 def test_nor_does_it_hold_up_others_while_its_shard_waits_to_move(job, redis_client):
     hung, others = ["hung0", "hung4"], keys("other", 8)
-    shards = ["zzol:{orders:0}", "zzol:{orders:1}"]
+    shards = stream_keys("zzol", "orders", 2)
     job.start(*others, shards=2, concurrency=8)
     job.service.answer(**dict.fromkeys(hung, Hang()))
     before = [redis_client.xlen(shard) for shard in shards]

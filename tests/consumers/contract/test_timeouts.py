@@ -22,7 +22,7 @@ def test_a_timeout_cancels_the_call_and_uses_an_attempt(job):
     assert job.service.calls == ["A"]
     assert f"{TIMEOUT} s" in job.letters()["A"].last_error
     if not job.differs(STATUS_CODES):
-        assert "in await_the_bank" in job.failure("A").traceback
+        assert job.failure("A").location.endswith(" in await_the_bank")
         assert not job.service.running
 
 
