@@ -14,6 +14,7 @@ from tests.consumers.contract.kinds import CONSUMERS, Kind, Worker
 from tests.consumers.contract.service import OK, Callback, Service
 from tests.consumers.contract.ways import Way
 from tests.support.consumers import KEY, group_is_done, order, record
+from tests.support.outbox import column
 from tests.support.waiting import wait_until
 from zzol_relay import ConsumerDeadLetter, Relay, Retry, Stream
 
@@ -167,7 +168,9 @@ class Job:
             wait_until(are_at_rest)
         except AssertionError:
             busy = {key: self.service.calls.count(key) for key, state in states.items() if state is None}
-            raise AssertionError(f"these events never came to rest, and had so many calls: {busy}") from None
+            letters = column(self.engine, "SELECT CONCAT(channel, ' ', status) FROM zzol_inbox_dead_letter")
+            retries = {key: retry.last_error for key, retry in self.retries().items()}
+            raise AssertionError(f"never came to rest after so many calls: {busy}; {letters=}; {retries=}") from None
         return states
 
     def states(self) -> dict[str, str]:

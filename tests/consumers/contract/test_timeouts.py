@@ -1,6 +1,7 @@
 """What ``timeout`` does to a call that takes too long."""
 
 import logging
+import traceback
 
 import pytest
 
@@ -45,11 +46,11 @@ def test_a_call_that_returns_after_its_timeout_has_succeeded(job):
 @every_case(only=OVERDUE_CALLS, slow=True)
 def test_an_overdue_def_call_is_reported_and_keeps_its_slot(job, caplog):
     def reports():
-        warnings = [each for each in caplog.records if each.levelno >= logging.WARNING]
-        return [each for each in warnings if "wait_for_the_bank" in f"{logging.Formatter().format(each)} {vars(each)}"]
+        warnings = [each for each in caplog.records if each.levelno >= logging.WARNING and each.exc_info]
+        return [each for each in warnings if "in wait_for_the_bank" in "".join(traceback.format_tb(each.exc_info[2]))]
 
     def status_shows_it():
-        return any("overdue" in each or "timeout" in each for each in job.findings())
+        return any("exceeded its timeout" in each for each in job.findings())
 
     job.start(attempts=1, timeout=TIMEOUT, concurrency=1)
     job.service.answer(A=(hang := Hang()))
