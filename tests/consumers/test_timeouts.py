@@ -53,17 +53,17 @@ def declare(engine, async_engine, make_relay, effects, monkeypatch):
     for name in ("runner._REPLAY_POLL_SECONDS", "failures.failure_policy._BLOCKED_RETRY_SECONDS"):
         monkeypatch.setattr(f"zzol_relay.consumers.{name}", 0.05)
     hanging = set()
-    expire = timeouts.HandlerTimeout._expire
+    expire = timeouts.RepeatedCancel._cancel
 
-    def expire_only_a_hang(self, sqlite):
+    def expire_only_a_hang(self, on_expiry):
         """On a slow machine, the healthy events would time out too."""
-        if self._task in hanging:
-            hanging.remove(self._task)
-            expire(self, sqlite)
+        if self._task in hanging or self.has_expired:
+            hanging.discard(self._task)
+            expire(self, on_expiry)
         else:
-            self._timer = asyncio.get_running_loop().call_later(0.1, self._expire, sqlite)
+            self.start(0.1, on_expiry)
 
-    monkeypatch.setattr(timeouts.HandlerTimeout, "_expire", expire_only_a_hang)
+    monkeypatch.setattr(timeouts.RepeatedCancel, "_cancel", expire_only_a_hang)
 
     def make(hang, **settings):
         relay = make_relay(async_engine, [ORDERS], start=False, **FAST | {"consumer_lease": 30.0} | settings)
@@ -154,9 +154,10 @@ async def test_only_the_event_that_hangs_loses_attempts(declare, hang, engine, r
 @ON_ONE_DATABASE
 async def test_a_listener_sees_the_changes_and_the_commit_has_no_timeout(declare, redis_client, engine, monkeypatch):
     seen = []
+    cancel = timeouts.RepeatedCancel._cancel
 
     def commit_slowly(connection):
-        monkeypatch.setattr(timeouts.HandlerTimeout, "_expire", lambda self, sqlite: self._cancel())
+        monkeypatch.setattr(timeouts.RepeatedCancel, "_cancel", cancel)
         await_only(asyncio.sleep(0.3))
 
     async def listens(session):
@@ -164,11 +165,11 @@ async def test_a_listener_sees_the_changes_and_the_commit_has_no_timeout(declare
         events.listen((await session.connection()).sync_connection, "commit", commit_slowly)
         session.add(Effect(id=500))
 
-    def postpone(self, sqlite):
-        self._timer = asyncio.get_running_loop().call_later(0.05, lambda: self._expire(sqlite))
+    def postpone(self, on_expiry):
+        self._timer = asyncio.get_running_loop().call_later(0.05, lambda: self._cancel(on_expiry))
 
     relay, calls = declare(listens)
-    monkeypatch.setattr(timeouts.HandlerTimeout, "_expire", postpone)
+    monkeypatch.setattr(timeouts.RepeatedCancel, "_cancel", postpone)
     add_numbers(redis_client, "A", [2])
     async with relay:
         await until(lambda: group_is_done(redis_client))

@@ -55,7 +55,7 @@ def run(engine, make_relay):
         (GAVE_UP, "NULL", "OSError: closed", [], "no call and no refund"),
         ("NULL", "2", "OSError: closed", ["call", "refund for GiveUp: refused again"], "COMPENSATED"),
         ("NULL", "1", "OSError: closed", ["call"], "an earlier call may have succeeded"),
-        ("NULL", "-1", "KeyError: receipt", ["call"], "an earlier call has succeeded"),
+        ("NULL", "-1", "KeyError: receipt", ["call"], "an earlier call may have succeeded"),
         (GAVE_UP, "2", "GiveUp: refused", ["refund for GiveUp: refused"], "COMPENSATED"),
         (GAVE_UP, "-1", REFUND_FAILED, [], "no call and no refund"),
     ],

@@ -93,7 +93,10 @@ def assert_each_waits_without_an_attempt(job, answers):
 @every_case()
 def test_retry_later_waits_and_uses_no_attempt(job):
     later = RetryLater("the bank is closed", after=DELAY)
-    answers = {"alone": later, "grouped": ExceptionGroup("calls", [RetryLater(after=0), ExceptionGroup("inner", [later])])}
+    answers = {
+        "alone": later,
+        "grouped": ExceptionGroup("calls", [RetryLater(after=0), ExceptionGroup("inner", [later])]),
+    }
     if job.differs(STATUS_CODES):
         answers = {"status": (503, {"Retry-After": str(DELAY.seconds)})}
     assert_each_waits_without_an_attempt(job, answers)

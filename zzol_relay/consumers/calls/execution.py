@@ -17,6 +17,7 @@ from zzol_relay.consumers.failures.failure_policy import FailurePolicy
 from zzol_relay.consumers.failures.give_up import GiveUpCall
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
+from zzol_relay.consumers.sql.dead_letter_queue import Replay
 from zzol_relay.consumers.transactions.stores import ConsumerStores
 
 
@@ -70,6 +71,10 @@ class CallExecution(abc.ABC):
             and not self._is_paused()
             and not self._stores.safeguards.is_suspect(received)
         )
+
+    def admits(self, dead: Replay) -> bool:
+        """See ``Caller``."""
+        return True
 
     async def replay_without_call(self, replay: ReplayCall) -> bool:
         """See ``Caller``."""

@@ -43,6 +43,9 @@ class Caller(Protocol):
     inbox: CallInbox
     busy_lanes: BusyLanes
 
+    def admits(self, dead: Replay) -> bool:
+        """Return False if the replay must wait for a later round."""
+
     async def replay_without_call(self, replay: ReplayCall) -> bool:
         """Settle the replay if it must not make a call, and return whether it did."""
 
@@ -137,6 +140,8 @@ class CallReplays:
         return False
 
     async def _replay(self, replay: ReplayCall) -> None:
+        if not self._caller.admits(replay.dead):
+            raise skipped(replay.dead)
         try:
             await self._stores.unfinished_replays.mark([replay.dead], is_alone=replay.turn.batch.is_alone)
         except (SuspectsError, RelayError) as crashes:
@@ -153,7 +158,7 @@ class CallReplays:
         """Return False if the replay needs a call, and has no token for it."""
         lane = lane_of(self._consumer.stream.name, entry_from_dead_letter(replay.dead))
         connection = replay.connection
-        async with self._caller.busy_lanes.reserve(lane):
+        async with self._caller.busy_lanes.reserve(lane, keeps_claim=not token):
             try:
                 event = await self.lock(replay)
                 needs_call = event is not None and not await self._caller.replay_without_call(replay)
@@ -176,7 +181,9 @@ class CallReplays:
         steps = self._inbox.steps(connection)
         if self._stores.dead_letters.lock_oldest(connection, dead.consumer, dead.pending) != dead:
             raise skipped(dead)
-        if not _passes(steps, replay.attempt, dead):
+        # A refund that has begun must be finished, even if the channel has moved on.
+        is_refund = self._has_given_up(connection, dead)
+        if not _passes(steps, replay.attempt, dead._replace(out_of_order=True) if is_refund else dead):
             return None
         if not steps.handlers.events:
             steps.finish()
@@ -191,6 +198,11 @@ class CallReplays:
             # and the call.
             connection.rollback()
         return steps.handlers.events[0]
+
+    def _has_given_up(self, connection: Connection, dead: Replay) -> bool:
+        if not self._consumer.refunds_calls or dead.event_id is None:
+            return False
+        return bool(self._stores.failures.giving_up(connection, dead.consumer, [dead.event_id]))
 
 
 def _passes(steps: Steps, attempt: Attempt, dead: Replay, rejected: str | None = None) -> bool:

@@ -38,7 +38,7 @@ from zzol_relay.consumers.transactions.transaction import decode_or_none, entry_
 _log = get_logger("zzol_relay.consumer")
 
 _MAX_SUCCESSES_PER_WRITE = 100
-_UNRECORDED = ErrorReport("RelayError: the call succeeded, but its outcome could not be recorded yet")
+_UNRECORDED = ErrorReport("RelayError: the outcome of a call that may have succeeded could not be recorded")
 
 
 class FailureRecorder:
@@ -55,6 +55,7 @@ class FailureRecorder:
         """By event ID, the successful calls of a task that refunds, until their success is stored."""
         self._failing_callbacks: set[str] = set()
         self._has_successes = asyncio.Event()
+        self._has_stored = asyncio.Event()
 
     async def record(
         self,
@@ -138,10 +139,19 @@ class FailureRecorder:
             self._failing_callbacks.discard(received.event_id)
 
     def store_success_soon(self, received: Received) -> None:
-        """Keep an event from ever being refunded, because its call has succeeded although it wasn't recorded."""
+        """Keep an event from ever being refunded, because its call has succeeded, or may still, without a record."""
         if self._consumer.refunds_calls:
             self._successes[received.event_id] = received
             self._has_successes.set()
+
+    @property
+    def unstored_successes(self) -> Collection[str]:
+        return self._successes.keys()
+
+    async def wait_until_stored(self, received: Received) -> None:
+        while self._successes and received.event_id in self._successes:
+            self._has_stored.clear()
+            await self._has_stored.wait()
 
     async def keep_storing_successes(self) -> None:
         while True:
@@ -156,6 +166,7 @@ class FailureRecorder:
             await self._threads.run(store, self._consumer.name, list(filter(None, attempts)))
             for event_id in some:
                 del self._successes[event_id]
+            self._has_stored.set()
 
     async def put_back(self, dead: Replay, text: str) -> None:
         """Turn a failed replay back into a dead letter."""

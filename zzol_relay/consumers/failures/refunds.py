@@ -29,9 +29,7 @@ class UnclearRefundError(RelayError):
 
 def refusal(history: CallHistory) -> str:
     """Return a suffix for the error that says why ``on_give_up`` must not run, or '' if it may."""
-    if history.success is Success.SOME:
-        return "; not refunded, because an earlier call has succeeded"
-    if history.give_up_error is None:
+    if history.success is Success.SOME or history.give_up_error is None:
         return "; not refunded, because an earlier call may have succeeded"
     return ""
 

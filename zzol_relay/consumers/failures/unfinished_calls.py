@@ -80,6 +80,7 @@ class UnfinishedReplays:
         self._calls = calls
         self._suspects: deque[str] = deque(maxlen=_MAX_SUSPECTS)
         self._committed: deque[str] = deque()
+        self._running: set[str] = set()
 
     def begin(
         self, replays: Sequence[Replay], loop: asyncio.AbstractEventLoop, *, is_on_loop: bool, is_alone: bool
@@ -103,13 +104,22 @@ class UnfinishedReplays:
         await self._calls.end(*self._take_committed())
 
     async def end(self, replays: Sequence[Replay], *, is_alone: bool) -> None:
-        await self._calls.end(*self._markers(replays, is_alone=is_alone))
+        markers = self._markers(replays, is_alone=is_alone)
+        await self._calls.end(*markers)
+        self._running.difference_update(markers)
+
+    async def end_all(self) -> None:
+        """Clear this process's markers at a graceful stop, because only a crash makes a replay a suspect."""
+        await self._calls.end(*self._running)
 
     async def mark(self, replays: Sequence[Replay], *, is_alone: bool) -> None:
         """Like ``begin``, for a coroutine."""
         if not self._can_crash:
             return
-        left = await self._calls.begin_all(self._markers(replays, is_alone=is_alone), self._take_committed())
+        ended = self._take_committed()
+        markers = self._markers(replays, is_alone=is_alone)
+        self._running.update(markers)
+        left = await self._calls.begin_all(markers, ended)
         suspects = [dead for dead in replays if left.get(_running(dead))]
         if suspects and not (is_alone and _running(suspects[0]) in self._suspects):
             self._suspects.extend(map(_running, suspects))
@@ -118,7 +128,9 @@ class UnfinishedReplays:
             raise RelayError(f"begun {crashes} times and never finished: does its handler end the process?")
 
     def _take_committed(self) -> list[str]:
-        return [self._committed.popleft() for _ in range(len(self._committed))]
+        markers = [self._committed.popleft() for _ in range(len(self._committed))]
+        self._running.difference_update(markers)
+        return markers
 
     def _markers(self, replays: Sequence[Replay], *, is_alone: bool) -> list[str]:
         if not self._can_crash:

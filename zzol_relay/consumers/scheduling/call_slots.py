@@ -19,7 +19,8 @@ class CallSlots:
         self.count = count
         self.on_free: Callable[[], None] = lambda: None
         """Called when ``free`` may have grown."""
-        self._lanes = lanes
+        self.is_wanted: Callable[[], bool] = lambda: lanes.ready_count > 0
+        """Returns whether a live event waits for a slot."""
         self._unused = count
         self._waiting_replays = 0
         self._is_replays_turn = True
@@ -66,7 +67,7 @@ class CallSlots:
                 self.release()
 
     def _admits_replay(self) -> bool:
-        may_take_last = self._is_replays_turn or not self._lanes.ready_count
+        may_take_last = self._is_replays_turn or not self.is_wanted()
         return self._unused > (0 if may_take_last else 1)
 
     def _notify(self) -> None:

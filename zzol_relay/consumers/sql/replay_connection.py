@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from sqlalchemy import Connection, select
 from sqlalchemy.exc import SQLAlchemyError
@@ -31,6 +31,7 @@ class ReplayConnection:
         self._database = database
         self._thread = ResilientExecutor("webhook-replay")
         self._connection: Connection | None = None
+        self._driver: Any = None
         self._used_at = 0.0
 
     async def run(self, work: Callable[[Connection], T]) -> T:
@@ -85,6 +86,7 @@ class ReplayConnection:
                 if self._connection is None:
                     self._connection = self._database.engine.connect()
                     self._connection.detach()
+                    self._driver = self._connection.connection.dbapi_connection
                 if not self._connection.in_transaction():
                     # SQLAlchemy doesn't notice statements that run on the driver, and would never release their locks.
                     self._connection.begin()
@@ -101,6 +103,10 @@ class ReplayConnection:
         if connection is not None:
             with suppress(SQLAlchemyError):
                 connection.close()
+            # SQLAlchemy drops an invalidated, detached connection without closing it, so its locks would remain.
+            with suppress(Exception):
+                self._driver.close()
+            self._driver = None
 
 
 def is_resharded(connection: Connection, tables: Tables, stream: str, shards: int) -> bool:

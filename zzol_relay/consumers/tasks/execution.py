@@ -19,7 +19,7 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.base.retry_policy import RetryLater
 from zzol_relay.consumers.calls.execution import CallExecution, unrecorded
 from zzol_relay.consumers.calls.inbox import Part, while_held
-from zzol_relay.consumers.calls.replays import ReplayCall, skipped
+from zzol_relay.consumers.calls.replays import ReplayCall
 from zzol_relay.consumers.combiner import Combiner
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.failures.give_up import CallbackFailure, GiveUpCall
@@ -90,9 +90,11 @@ class TaskExecution(CallExecution):
         self._function.stop()
         try:
             async with asyncio.timeout(_LAST_WRITES_SECONDS):
-                await asyncio.gather(self._recorder.store_successes(), self.overdue.fail_all())
+                await self.overdue.fail_all()
+                await self._recorder.store_successes()
         except Exception as error:
             log_fields = {"consumer": self._consumer.name, "error": type(error).__name__}
+            log_fields["unprotected_events"] = " ".join(self._recorder.unstored_successes)
             _log.warning("could not store the outcome of a task's last calls", extra=log_fields)
         await super().stop()
         if self._adapter is not None:
@@ -169,12 +171,18 @@ class TaskExecution(CallExecution):
             if remembered.received.is_replay or not self._stores.safeguards.is_suspect(remembered.received):
                 return remembered.value
             self.results.forget(received)
+        self.results.call_begins()
         try:
             result = await self._function.call(event, functools.partial(self.overdue.add, job))
         except Exception:
             self.overdue.discard(job)
+            self.results.call_failed()
             raise
-        # A call that a stop has canceled remains overdue.
+        except asyncio.CancelledError:
+            # A stop can't end a thread, so the call remains overdue, and may still succeed.
+            if self._function.runs_on_threads:
+                self._recorder.store_success_soon(received)
+            raise
         self.overdue.discard(job)
         return result
 
@@ -195,14 +203,25 @@ class TaskExecution(CallExecution):
 
     async def run_on_success(self, part: Part) -> LaneResult:
         assert self.on_success is not None
-        commit = functools.partial(self.on_success.commit, part)
         result = None
         try:
-            result = await commit()
-            if not part.is_value_remembered:
-                result = await while_held(result, commit)
+            result = await self.on_success.commit(part)
         finally:
             self.after_record(part, result)
+        return result
+
+    async def keep_call(self, part: Part, result: LaneResult) -> LaneResult:
+        """Protect a successful call whose record has this result, before its lane is released.
+
+        A stop or a handover waits for the lane, so the next process knows that the event must not be refunded.
+        """
+
+        async def record_again() -> LaneResult:
+            return await self.run_on_success(part) if self.on_success else (await self.record([part]))[0]
+
+        if not part.is_value_remembered:
+            result = await while_held(result, record_again)
+        await self._recorder.wait_until_stored(part.batch.entries[0])
         return result
 
     def after_record(self, part: Part, result: LaneResult | None) -> None:
@@ -223,6 +242,9 @@ class TaskExecution(CallExecution):
 
     # Replays
 
+    def admits(self, dead: Replay) -> bool:
+        return self.results.admits(entry_from_dead_letter(dead))
+
     async def replay_without_call(self, replay: ReplayCall) -> bool:
         try:
             replay.attempt.gave_up = await self.policy.begun_refund(replay.dead)
@@ -232,15 +254,12 @@ class TaskExecution(CallExecution):
         if replay.attempt.gave_up is not None:
             await self._refund(replay, replay.attempt.gave_up)
             return True
-        if not self.results.admits(entry_from_dead_letter(replay.dead)):
-            raise skipped(replay.dead)
         return False
 
     async def call_replay(self, replay: ReplayCall, event: InboundEvent) -> None:
         dead = replay.dead
         attempt = replay.attempt
         received = entry_from_dead_letter(dead)
-        self.results.start(received)
         attempt.has_begun = True
         try:
             value = await run_owned(lambda: self._result_for(dead, received, event))
@@ -255,8 +274,13 @@ class TaskExecution(CallExecution):
             return
         try:
             await self._record_replay(replay, event, value)
+        except Exception as error:
+            # The relay's own record has failed, which uses no attempt.
+            attempt.error = error
+            attempt.failed = dead if isinstance(error, LaneHeldError) else None
         finally:
             self._after_replay_record(replay, received, value)
+        await self._recorder.wait_until_stored(received)
 
     async def _record_replay(self, replay: ReplayCall, event: InboundEvent, value: Any) -> None:
         if self.on_success is None:
@@ -279,8 +303,9 @@ class TaskExecution(CallExecution):
             self.results.forget(received)
             return
         self._remember(received, value)
-        is_transient = error is None or isinstance(error, RetryLater | LaneHeldError)
-        if error is not None and not (is_transient or is_retryable(error) or is_unavailable(error)):
+        if error is None or replay.attempt.failed is None or isinstance(error, RetryLater | LaneHeldError):
+            return
+        if not (is_retryable(error) or is_unavailable(error)):
             self.results.forget(received)
 
     async def _refund(self, replay: ReplayCall, gave_up: str) -> None:

@@ -54,6 +54,10 @@ class TaskFunction:
         self._span_of = span_of
         self._threads: ResilientExecutor | None = None
 
+    @property
+    def runs_on_threads(self) -> bool:
+        return self._threads is not None
+
     def start(self, concurrency: int) -> None:
         if not is_async_callable(self._task.function):
             self._threads = ResilientExecutor(f"task-{self._name}-call", concurrency)

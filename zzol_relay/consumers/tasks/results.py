@@ -51,10 +51,13 @@ class UnrecordedResults:
             return True
         return time.monotonic() >= self._next_trial or self.get(received) is not None
 
-    def start(self, received: Received) -> None:
-        """Note that an admitted entry starts."""
-        if self._failures_in_a_row and self.get(received) is None:
+    def call_begins(self) -> None:
+        if self._failures_in_a_row:
             self._next_trial = time.monotonic() + _TRIAL_INTERVAL_SECONDS
+
+    def call_failed(self) -> None:
+        """Let another event have the trial, or events whose calls always fail could take them all."""
+        self._next_trial = 0.0
 
     def recorded(self) -> None:
         self._failures_in_a_row = 0

@@ -22,7 +22,7 @@ from typing import Any
 from zzol_relay.base.background.tasks import TaskSet, start_task, wait_for_event
 from zzol_relay.base.background.user_code import owned
 from zzol_relay.consumers.calls.execution import unrecorded
-from zzol_relay.consumers.calls.inbox import Part, postponed, while_held
+from zzol_relay.consumers.calls.inbox import Part, postponed
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.failures.replay_attempts import ReplayAttempts
 from zzol_relay.consumers.failures.transient_errors import is_unavailable
@@ -106,6 +106,7 @@ class TaskRunner(ConsumerRunner):
     ) -> None:
         super().__init__(context, shards, execution, replays, **others)
         self._slots.on_free = self._start_calls
+        self._slots.is_wanted = lambda: bool(self._is_checking or self._ready or self._lanes.ready_count)
         self._results = self._execution.results
         self._lanes.admits = self._results.admits
         self._context = contextvars.Context()
@@ -113,6 +114,7 @@ class TaskRunner(ConsumerRunner):
         self._owner: asyncio.Task[Any] | None = None
         self._pace = _Pace()
         self._ahead = 0
+        self._is_checking = False
         self._taken = 0
         self._claimed: set[str] = set()
         self._ready: deque[_Unit] = deque()
@@ -174,7 +176,11 @@ class TaskRunner(ConsumerRunner):
             units = self._take_page(self._page_size())
             self._request_refills()
             if units:
-                await self._check(units)
+                self._is_checking = True
+                try:
+                    await self._check(units)
+                finally:
+                    self._is_checking = False
             else:
                 await asyncio.sleep(0)
 
@@ -280,7 +286,6 @@ class TaskRunner(ConsumerRunner):
                 unit.token = self._rate.spend()
                 if not unit.token:
                     break
-                self._results.start(first)
             self._ready.popleft()
             self._pace.started += 1
             self._start(self._run(unit, _Slot(self._slots)))
@@ -351,7 +356,7 @@ class TaskRunner(ConsumerRunner):
         received = part.batch.entries[0]
         may_call = functools.partial(self._execution.may_call, received)
         token = unit.token if self._results.get(received) is None else math.inf
-        if not await self._rate.renew(token, may_call):
+        if not (await self._rate.renew(token, may_call) and self._results.admits(received)):
             return postponed(part.batch)
         unit.token = 0.0
         # A failure keeps the slot, or calls would fail faster than their failures can be stored.
@@ -363,7 +368,7 @@ class TaskRunner(ConsumerRunner):
             return None
         self._in_callbacks += 1
         try:
-            return await self._execution.run_on_success(part)
+            return await self._execution.keep_call(part, await self._execution.run_on_success(part))
         finally:
             self._in_callbacks -= 1
 
@@ -405,19 +410,15 @@ class TaskRunner(ConsumerRunner):
         ended = []
         for unit, result in zip(units, results, strict=True):
             part = unit.parts[0]
-            if result.failure_kind is FailureKind.HELD and part.events and not part.is_value_remembered:
-                self._start(self._record_when_free(unit, result))
+            if not result.handled and part.events and not part.is_value_remembered:
+                self._start(self._after_failed_record(unit, result))
             else:
                 ended.append((unit, result))
         self._after_record(ended)
 
-    async def _record_when_free(self, unit: _Unit, held: LaneResult) -> None:
-        async def record() -> LaneResult:
-            return (await self._execution.record([unit.parts[0]]))[0]
-
-        result = held
+    async def _after_failed_record(self, unit: _Unit, result: LaneResult) -> None:
         try:
-            result = await while_held(held, record)
+            result = await self._execution.keep_call(unit.parts[0], result)
         finally:
             self._after_record([(unit, result)])
 
@@ -433,8 +434,9 @@ class TaskRunner(ConsumerRunner):
     # Taken lanes
 
     def _enter(self, unit: _Unit) -> None:
-        unit.is_live = True
-        self._execution.busy_lanes.enter(unit.batch.lane)
+        if not unit.is_live:
+            unit.is_live = True
+            self._execution.busy_lanes.enter(unit.batch.lane)
 
     def _begin(self, unit: _Unit) -> None:
         self._lanes.begin(unit.batch)
