@@ -97,8 +97,9 @@ def test_due_events_get_their_share_behind_a_backlog(job):
     time.sleep(GRACE_SECONDS)
     job.service.answer(Hang(seconds=0.01))
     hang.end()
-    wait_until(lambda: set(due) <= set(job.service.calls) or len(job.service.calls) > 260)
-    assert set(due) <= set(job.service.calls[:260])
+    wait_until(lambda: set(due) <= set(job.service.calls))
+    turns = [turn for turn, key in enumerate(job.service.calls) if key in due]
+    assert max(turns) < 260, turns
 
 
 @every_case()
