@@ -1,7 +1,10 @@
 """Runs a rule's test for every kind and way, and decides which of these cases run when.
 
-A rule's first case in ``_PREFERRED`` runs in ``make test``, and the next two in every ``.ci/run``. The others run
-before a release. For a ``slow`` rule, only the first case runs in every ``.ci/run``.
+| Case | Runs |
+|---|---|
+| the one that the rule names as ``quick`` | in ``make test`` |
+| the first other one in ``_PREFERRED``, unless the rule is ``slow`` | in every ``.ci/run`` |
+| all others | before a release |
 """
 
 import itertools
@@ -12,17 +15,9 @@ import pytest
 
 from tests.consumers.contract import kinds
 from tests.consumers.contract.differences import Difference
-from tests.consumers.contract.ways import FIRST, REPLAY, RESTART, RETRY, WAYS, Way
+from tests.consumers.contract.ways import FIRST, REPLAY, RESTART, WAYS, Way
 
-_PREFERRED = [
-    (kinds.TASK, REPLAY),
-    (kinds.ASYNC_TASK, RESTART),
-    (kinds.CONSUMER, RETRY),
-    (kinds.DJANGO_TASK, FIRST),
-    (kinds.ASYNC_CONSUMER, REPLAY),
-    (kinds.FLASK_TASK, RETRY),
-    (kinds.WEBHOOK, REPLAY),
-]
+_PREFERRED = [(kinds.TASK, REPLAY), (kinds.ASYNC_TASK, RESTART), (kinds.DJANGO_TASK, FIRST)]
 _ON_MYSQL_TOO = (kinds.TASK, kinds.CONSUMER)
 
 
@@ -31,6 +26,7 @@ def every_case(
     unless: Sequence[Difference] = (),
     only: Difference | None = None,
     ways: Sequence[Way] = WAYS,
+    quick: str = "",
     slow: bool = False,
 ) -> Any:
     """Parametrize a test that uses the fixture ``job``.
@@ -39,18 +35,24 @@ def every_case(
     assert what happens instead, or give that its own test with ``only``. Pass ``ways`` if the rule itself is about
     particular ways.
     """
-    cases = [
-        case
-        for case in dict.fromkeys([*_PREFERRED, *itertools.product(kinds.KINDS, WAYS)])
-        if case[1] in ways and not any(difference.applies(*case) for difference in unless)
-        if only is None or only.applies(*case)
+    cases = {
+        f"{kind.name}-{way.name}": (kind, way)
+        for kind, way in [*_PREFERRED, *itertools.product(kinds.KINDS, WAYS)]
+        if way in ways and not any(difference.applies(kind, way) for difference in unless)
+        if only is None or only.applies(kind, way)
+    }
+    assert not quick or quick in cases, f"there is no case {quick}"
+    marks: dict[str, Any] = {quick: ()}
+    if not slow:
+        # This case runs in every .ci/run because its file is marked ``regular``.
+        marks[next(name for name in cases if name != quick)] = pytest.mark.extended
+    params = [
+        pytest.param(kind, way, "mariadb", id=name, marks=marks.get(name, pytest.mark.release))
+        for name, (kind, way) in cases.items()
     ]
-    # A case that is only ``extended`` runs in every .ci/run, because its file is marked ``regular``.
-    tiers = [[pytest.mark.extended]] if slow else [[], [pytest.mark.extended], [pytest.mark.extended]]
-    params = []
-    for (kind, way), marks in zip(cases, itertools.chain(tiers, itertools.repeat([pytest.mark.release])), strict=False):
-        params.append(pytest.param(kind, way, "mariadb", id=f"{kind.name}-{way.name}", marks=marks))
-    for kind, way in cases:
-        if kind in _ON_MYSQL_TOO and not slow:
-            params.append(pytest.param(kind, way, "mysql", id=f"{kind.name}-{way.name}-mysql"))
+    params += [
+        pytest.param(kind, way, "mysql", id=f"{name}-mysql", marks=pytest.mark.release)
+        for name, (kind, way) in cases.items()
+        if kind in _ON_MYSQL_TOO and not slow
+    ]
     return pytest.mark.parametrize(("kind", "way", "_database_kind"), params, indirect=["_database_kind"])

@@ -62,12 +62,12 @@ def assert_each_uses_an_attempt(job, errors):
     assert Counter(job.service.calls) == dict.fromkeys(errors, attempts)
 
 
-@every_case()
+@every_case(quick="django_task-first")
 def test_an_error_uses_an_attempt_and_the_backoff(job):
     assert_each_uses_an_attempt(job, BUGS)
 
 
-@every_case()
+@every_case(quick="task-retry")
 def test_so_does_an_error_that_looks_like_an_outage(job):
     if not job.differs(FREE_OUTAGES):
         assert_each_uses_an_attempt(job, OUTAGES)
@@ -90,7 +90,7 @@ def assert_each_waits_without_an_attempt(job, answers):
     assert job.settle() == dict.fromkeys(answers, "applied")
 
 
-@every_case()
+@every_case(quick="async_consumer-retry")
 def test_retry_later_waits_and_uses_no_attempt(job):
     later = RetryLater("the bank is closed", after=DELAY)
     answers = {
@@ -119,7 +119,7 @@ def test_retry_later_accepts_a_date(job):
     assert_each_waits_without_an_attempt(job, answers)
 
 
-@every_case(unless=[STATUS_CODES])
+@every_case(unless=[STATUS_CODES], quick="flask_consumer-first")
 def test_give_up_and_rejected_error_end_the_attempts(job):
     job.start("closed", "invalid", attempts=3)
     job.service.answer(closed=GiveUp("the account is closed"), invalid=RejectedError("no such account"))
@@ -138,7 +138,7 @@ def test_an_error_of_the_relays_own_record_uses_no_attempt(job):
     assert job.service.calls == ["A"] or job.differs(REPEATS_UNRECORDED)
 
 
-@every_case()
+@every_case(quick="consumer-restart")
 def test_failures_and_graceful_restarts_make_no_event_a_suspect(job):
     job.start("A", "B", "C", concurrency=4)
     job.service.answer(hang := Hang())
@@ -167,7 +167,7 @@ def test_crashes_make_events_suspects_that_run_one_at_a_time(job, redis_client):
     assert set(job.settle().values()) == {"applied"}
 
 
-@every_case()
+@every_case(quick="webhook-replay")
 def test_each_failed_attempt_is_logged_once(job, caplog):
     job.start(attempts=2)
     job.service.answer(LookupError("no such account"))
@@ -180,7 +180,7 @@ def test_each_failed_attempt_is_logged_once(job, caplog):
     assert all(each.channel == "orders:A" and each.exc_info for each in records)
 
 
-@every_case()
+@every_case(quick="flask_task-first")
 def test_the_stored_traceback_has_the_applications_own_line(job):
     def look_up_the_account():
         raise LookupError("no such account")

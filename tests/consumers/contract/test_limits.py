@@ -28,7 +28,7 @@ def assert_applied(job, *keys):
     assert job.settle(*keys) == dict.fromkeys(keys, "applied")
 
 
-@every_case()
+@every_case(quick="task-replay")
 def test_concurrency_covers_all_ways_together(job):
     old, new = keys("old", 4), keys("new", 4)
     job.start(*old, concurrency=3)
@@ -102,7 +102,7 @@ def test_due_events_get_their_share_behind_a_backlog(job):
     assert max(turns) < 260, turns
 
 
-@every_case()
+@every_case(quick="consumer-replay")
 def test_a_hung_call_holds_up_only_its_channel(job):
     job.start("hung", "other")
     job.service.answer(hung=(hang := Hang()))

@@ -23,7 +23,7 @@ def start(job, **options):
     job.start(on_give_up=job.refund, compensates=True, **options)
 
 
-@every_case(unless=[NO_REFUNDS])
+@every_case(unless=[NO_REFUNDS], quick="task-replay")
 def test_give_up_refunds_once_and_for_good(job, effects):
     start(job, attempts=3)
     job.service.answer(REFUSAL)
@@ -61,7 +61,7 @@ def assert_nothing_refunds(job):
     assert (job.state(), job.refund.calls) == ("dead letter", [])
 
 
-@every_case(unless=[NO_ON_SUCCESS])
+@every_case(unless=[NO_ON_SUCCESS], quick="async_task-first")
 @pytest.mark.parametrize("attempts", [1, pytest.param(2, marks=pytest.mark.release)])
 def test_nothing_refunds_a_call_whose_on_success_has_failed(job, attempts):
     start(job, attempts=attempts, on_success=job.pay)
@@ -100,7 +100,7 @@ def test_no_call_follows_a_refund_that_was_interrupted(job, effects):
     assert (job.state(), job.service.calls, effects.of("refunded")) == ("refunded", ["A"], [1])
 
 
-@every_case(unless=[NO_REFUNDS])
+@every_case(unless=[NO_REFUNDS], quick="task-first")
 def test_a_replay_repeats_a_failed_refund_but_never_the_call(job, effects):
     start(job, attempts=3)
     job.service.answer(A=[REFUSAL, OK])
@@ -121,7 +121,7 @@ def test_a_replay_repeats_a_failed_refund_but_never_the_call(job, effects):
     assert (job.service.calls, effects.of("refunded"), job.letters()) == (["A"], [1], {})
 
 
-@every_case()
+@every_case(quick="django_consumer-first")
 def test_an_event_that_is_applied_closes_its_open_letter(job):
     job.start(attempts=1)
     job.service.answer(ValueError("the bank is closed"))

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.regular
 TIMEOUT = 0.3
 
 
-@every_case(unless=[NO_TIMEOUT, OVERDUE_CALLS])
+@every_case(unless=[NO_TIMEOUT, OVERDUE_CALLS], quick="async_task-first")
 def test_a_timeout_cancels_the_call_and_uses_an_attempt(job):
     job.start(attempts=1, timeout=TIMEOUT)
     job.service.answer(Hang())
