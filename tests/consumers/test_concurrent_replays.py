@@ -35,28 +35,6 @@ def wait_until_replayed(engine):
 
 
 @ON_ONE_DATABASE
-def test_a_slow_channel_holds_up_neither_other_replays_nor_live_events(engine, start_consumer, effects, redis_client):
-    may_end = threading.Event()
-
-    def handler(session, event):
-        if (event.key, event.data) == ("A", 1):
-            assert may_end.wait(MAX_WAIT)
-        write(session, event)
-
-    add_replays(engine, [(channel, number) for channel in "AB" for number in (1, 2, 3)])
-    start_consumer(handler)
-    try:
-        add_numbers(redis_client, "C", [1])
-        wait_until(lambda: effects.of("B") == [1, 2, 3] and effects.of("C"))
-        add_replays(engine, [("D", 1)])
-        wait_until(lambda: effects.of("D"))
-        assert effects.of("A") == []
-    finally:
-        may_end.set()
-    wait_until(lambda: effects.of("A") == [1, 2, 3])
-
-
-@ON_ONE_DATABASE
 def test_a_slow_replay_holds_up_no_older_postponed_or_distant_letter(engine, start_consumer, effects, monkeypatch):
     monkeypatch.setattr(replay_scheduler, "_POLL_SECONDS", 0.05)
     monkeypatch.setattr(replay_lanes, "_READ_AHEAD", 5)

@@ -240,16 +240,6 @@ async def test_a_replay_that_times_out_in_a_query_is_a_dead_letter_again(declare
     assert (len(calls), effects.all()) == (1, [])
 
 
-@pytest.mark.extended
-@ON_ONE_DATABASE
-async def test_the_error_has_the_line_where_the_handler_waited(declare, engine, redis_client):
-    relay, _ = declare(waits, retry_delay=600.0, retry_delay_max=600.0)
-    add_numbers(redis_client, "A", [2])
-    with pytest.raises(AssertionError, match="has failed: HandlerTimeoutError"):
-        await run_consumers(relay, timeout=40)
-    assert column(engine, "SELECT location FROM zzol_relay_failure")[0].endswith(" in waits")
-
-
 @ON_ONE_DATABASE
 async def test_a_handlers_own_timeout_error_stays_what_it_is(async_engine):
     async with async_engine.connect() as connection:

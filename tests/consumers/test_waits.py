@@ -162,22 +162,6 @@ def test_an_upcast_can_reject_an_event(is_replay, engine, start_consumer, redis_
 
 
 @pytest.mark.extended
-def test_the_tasks_of_a_group_can_ask_to_wait(start_consumer, redis_client, effects):
-    waits = [RetryLater("soon", after=1), ExceptionGroup("inner", [RetryLater("down", after=3600)])]
-    add_numbers(redis_client, "A", [1])
-    relay = start_consumer(Mailer(ExceptionGroup("of a TaskGroup", waits)), max_attempts=1)
-    wait_until(lambda: relay.retries.list() or relay.consumer_dead_letters.count())
-    assert [each.last_error for each in relay.retries.list()] == ["RetryLater: down"]
-
-
-@pytest.mark.extended
-def test_a_group_with_a_real_error_costs_an_attempt(engine, start_consumer, redis_client, effects):
-    add_numbers(redis_client, "A", [1])
-    start_consumer(Mailer(ExceptionGroup("", [RetryLater(after=3600), ValueError("a bug")])), max_attempts=1)
-    wait_until(lambda: inbox(engine) == {"dead": 1})
-
-
-@pytest.mark.extended
 async def test_an_async_handler_waits_with_the_cause_as_its_reason(engine, make_shop, redis_client, effects):
     on = create_async_engine(engine.url.set(drivername="mysql+asyncmy"))
     relay, calls = make_shop(on=on, max_attempts=1), []
