@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import threading
 import uuid
 from collections.abc import Coroutine
 
@@ -27,7 +28,7 @@ from tests.support.consumers import (
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column
 from tests.support.tasks import book
-from tests.support.waiting import until, wait_until
+from tests.support.waiting import MAX_WAIT, until, wait_until
 from zzol_relay import ConfigurationError, DeadLetterFilter, GiveUp, InboundEvent, RejectedError, RetryLater
 from zzol_relay.consumers.transactions.transaction import Transaction
 from zzol_relay.telemetry import ConsumerFailed
@@ -339,3 +340,15 @@ def test_bad_options_are_refused(function, options, message, sqlite_engine, make
     relay = make_relay(sqlite_engine, [ORDERS], start=False)
     with pytest.raises(ConfigurationError, match=message):
         relay.task("billing", stream="orders", **options)(function)
+
+
+def test_to_thread_has_a_thread_for_each_call_on_the_relays_own_loop(start_task, redis_client):
+    together, met = threading.Barrier(40), []
+
+    async def meet(event):
+        met.append(await asyncio.to_thread(together.wait, MAX_WAIT))
+
+    for channel in range(40):
+        add_numbers(redis_client, str(channel), [1])
+    start_task(meet, concurrency=40)
+    wait_until(lambda: len(met) == 40)
