@@ -258,6 +258,9 @@ class TaskRunner(ConsumerRunner):
             self._begin(unit)
             self._add_called(unit)
             self._is_record_urgent.set()
+        elif unit.batch.alone and not self._rate.is_limiting:
+            # Few retries are taken at a time, so they would lose their share behind the lookahead.
+            self._ready.appendleft(unit)
         else:
             self._ready.append(unit)
 
