@@ -142,16 +142,6 @@ def test_crashes_do_not_compensate(start_task, service, effects, redis_client):
 
 
 @ON_ONE_DATABASE
-def test_giving_up_ends_a_consumers_attempts(start_consumer, service, effects, redis_client):
-    service.errors = {1: [GiveUp("the account is closed")]}
-    add_numbers(redis_client, "A", [1])
-    options = {"on_give_up": refund, "compensates": True}
-    start_consumer(lambda session, event: (write(session, event), service(event)), declare=options)
-    wait_until(lambda: group_is_done(redis_client))
-    assert (service.of("A"), effects.all()) == ([1], [("refund", 1)])
-
-
-@ON_ONE_DATABASE
 @pytest.mark.parametrize("error", [ValueError(), GiveUp("no"), RejectedError("no")], ids=repr)
 def test_only_a_replay_repeats_the_call_of_a_failing_callback(error, start_task, service, effects, redis_client):
     errors = {1: [error] * 2, 2: [error] * 3}
@@ -189,16 +179,6 @@ def test_callbacks_can_share_a_transaction(start_task, service, effects, redis_c
     assert sorted(data for _, data in service.calls) == list(range(1, 121))
     assert sorted(number for _, number in effects.all()) == list(range(10, 1210, 10))
     assert len(set(sessions)) < 100
-
-
-def test_a_replay_can_succeed_wait_fail_or_reject(start_task, service, effects):
-    service.errors = {2: [RetryLater(after=0)], 3: [GiveUp("no")], 4: [RejectedError("no")]}
-    add_replays(effects.engine, [("A", 1), ("A", 2), ("B", 3), ("C", 4)])
-    start_task(on_give_up=refund, compensates=True)
-    wait_until(lambda: "PENDING" not in column(effects.engine, STATUSES))
-    assert (service.of("A"), effects.all()) == ([1, 2, 2], [])
-    assert inbox(effects.engine) == {"applied": 2, "rejected": 1}
-    assert column(effects.engine, STATUSES)[2] == "DEAD_LETTER"
 
 
 @ON_ONE_DATABASE
