@@ -41,7 +41,7 @@ DATA = {
         ("(see http://[::1]/KEY), or wss://b.test#KEY.", "(see http://[::1]/<data>), or wss://b.test/<data>."),
         ("for url 'https://KEY@a.test/o'neil KEY', twice", "for url 'https://a.test/<data>', twice"),
         ("http://a.test and http://b.test/ need http://", "http://a.test and http://b.test/ need http://"),
-        ("http://ann:12/cret@h http://ann:s3/cret@h", "http://ann/<data> http://<data>"),
+        ("http://ann:12/cret@h http://ann:s3/cret@h", "http://<data> http://<data>"),
         ("https://Zoë.test/KEY", "https://<data>.test/<data>"),
         ("exceeded with url: /bot1:KEY/send?to=erika (Caused by X)", "exceeded (Caused by X)"),
         ("exceeded with url: /KEY", "exceeded"),
@@ -51,10 +51,10 @@ DATA = {
         ("no /find?erika%40example.com", "no /find?<data>"),
         ("/a?note=for your eyes only, Bob&password=x", "/a?note=<data>&password=***"),
         ("mysql://ann:s3?c=ret@db", "mysql://ann:***@<data>"),
-        ("http://h:80/?to=a@b.com&n=7 failed", "http://h/<data> failed"),
+        ("http://h:80/?to=a@b.com&n=7 failed", "http://<data> failed"),
         ("ftp://h:80/?to=a@b.com&n=7 failed", "ftp://h:***@<data>&n=<data> failed"),
         ("'ftp://h:80/?to=a@b.com Erika'", "'ftp://h:***@<data>'"),
-        ("http://ann:s3cret@h/?to=a@b.com", "http://h/<data>"),
+        ("http://ann:s3cret@h/?to=a@b.com", "http://<data>"),
         ("ftp://ann:s3cret@h/?to=a@b.com", "ftp://ann:***@<data>"),
         ("ftp://h/?to=a@b.com", "ftp://h/?to=<data>"),
         ("is it in /tmp? x=1 & y=?", "is it in /tmp? x=1 & y=?"),
@@ -64,6 +64,21 @@ DATA = {
 )
 def test_a_message_has_no_data_and_no_password(message, shown):
     assert report_error(ValueError(message), DATA).text == f"ValueError: {shown}"
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        "https://ann:p@ssSECRET#1@proxy:3128",
+        "https://ann:pa@sSECRET/word@host/x",
+        "Max retries exceeded with url: /botSECRET/x",
+        "503 for https://hooks.test/services/SECRET",
+        "URL can't contain control characters. '/botSECRET/a b' (found at least ' ')",
+    ],
+)
+def test_no_part_of_a_urls_secret_survives(message):
+    data = {"kind": "url", "site": "https://hooks.test"}
+    assert "SECRET" not in report_error(ValueError(message), data).text
 
 
 def test_a_source_line_and_a_rejection_hide_the_path_of_a_url():

@@ -82,7 +82,12 @@ _HTTP_URL = re.compile(
 _HOST_AND_PATH = re.compile(
     rf"(?:[^/?#]*@)?(?P<host>(?:[\w.-]|{HIDDEN})+|\[[\w:.]+\])(?P<port>:(?:\d+|{HIDDEN}))?(?P<path>[/?#].*)?"
 )
-_URLLIB3_PATH = re.compile(r" with url: .*?(?= \(Caused by |$)", re.MULTILINE)
+_BARE_PATH = re.compile(
+    rf" with (?:url|{HIDDEN}): .*?(?= \(Caused by |$)|(?<=can't contain control characters\.) .*", re.MULTILINE
+)
+"""Matches the paths that urllib3 and ``http.client`` quote without their host."""
+_PATH_AFTER_DATA = re.compile(rf"(?<={HIDDEN}/)\S*[^\s'\"),.:;]")
+"""The event's data may have contained the start of a URL."""
 _STATEMENT = re.compile(r"\[(?:SQL|parameters): ")
 """Matches the start of the statement or the parameters that SQLAlchemy appends to a database error."""
 _MAX_WRAPPERS = 20
@@ -207,7 +212,7 @@ def _without_database_values(line: str) -> str:
 
 def _without_http_paths(message: str) -> str:
     """Keep only the scheme and host of each HTTP URL, because many services put their API key in the path."""
-    message = _URLLIB3_PATH.sub("", message)
+    message = _PATH_AFTER_DATA.sub(HIDDEN, _BARE_PATH.sub("", message))
     return _HTTP_URL.sub(lambda url: (url["quote"] or "") + url["scheme"] + _host_only(url["rest"]), message)
 
 
@@ -216,9 +221,10 @@ def _host_only(address: str) -> str:
     if parts is None:
         return HIDDEN if address else ""
     path = parts["path"] or ""
-    # In "ann:123/4@host", what looks like a port is the start of a password.
-    port = "" if "@" in path else parts["port"] or ""
-    return parts["host"] + port + (path if path in ("", "/") else f"/{HIDDEN}")
+    if "@" in path and (parts["port"] or parts.start("host")):
+        # In "ann:123/4@host" or "ann:1@2/3@host", what looks like the host belongs to the credentials.
+        return HIDDEN
+    return parts["host"] + (parts["port"] or "") + (path if path in ("", "/") else f"/{HIDDEN}")
 
 
 def _without_query_values(message: str) -> str:
