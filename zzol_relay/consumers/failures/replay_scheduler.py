@@ -53,6 +53,10 @@ class ReplayScheduler:
         self._running: dict[asyncio.Task[bool], ReplayBatch] = {}
         self._exhausted_at = -math.inf
 
+    @property
+    def running_channels(self) -> list[str]:
+        return [each.channel for batch in self._running.values() for each in batch.replays]
+
     async def replay_next(self, run: _Run, is_active: Callable[[], bool]) -> bool:
         """Start batches, and wait for one to end. Return False if the caller should wait before calling again.
 

@@ -33,14 +33,14 @@ class OwnChannels:
 
     def has(self, channel: str) -> bool:
         """Return whether this process owned the channel as of the last lease renewal. Thread-safe."""
-        return self._shard_of(channel).keeps_lease
+        return self.shard_of(channel).keeps_lease
 
     async def confirm(self, channel: str) -> bool:
         """Check with Redis that this process still owns the channel.
 
         Return False if it doesn't, or if the consumer is paused or stopping. Raise if Redis is unavailable.
         """
-        return await self._shard_of(channel).confirm_lease() and self.is_active()
+        return await self.shard_of(channel).confirm_lease() and self.is_active()
 
-    def _shard_of(self, channel: str) -> LeasedShard:
+    def shard_of(self, channel: str) -> LeasedShard:
         return self._shards[shard_of(channel, self.shard_count) if ":" in channel else 0]

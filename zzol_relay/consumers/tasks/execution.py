@@ -43,7 +43,7 @@ from zzol_relay.consumers.transactions.transaction import entry_from_dead_letter
 _log = get_logger("zzol_relay.consumer")
 
 _LAST_WRITES_SECONDS = 0.5
-"""How long a stop waits to store what the process knows about its calls."""
+"""How long a stop waits for each of its writes about the last calls."""
 
 
 class TaskExecution(CallExecution):
@@ -88,14 +88,15 @@ class TaskExecution(CallExecution):
 
     async def stop(self) -> None:
         self._function.stop()
-        try:
-            async with asyncio.timeout(_LAST_WRITES_SECONDS):
-                await self.overdue.fail_all()
-                await self._recorder.store_successes()
-        except Exception as error:
-            log_fields = {"consumer": self._consumer.name, "error": type(error).__name__}
-            log_fields["unprotected_events"] = " ".join(self._recorder.unstored_successes)
-            _log.warning("could not store the outcome of a task's last calls", extra=log_fields)
+        # The successes come first, because they keep events from being both paid and refunded.
+        for write in (self._recorder.store_successes, self.overdue.fail_all):
+            try:
+                async with asyncio.timeout(_LAST_WRITES_SECONDS):
+                    await write()
+            except Exception as error:
+                log_fields = {"consumer": self._consumer.name, "error": type(error).__name__}
+                log_fields["unprotected_events"] = " ".join(self._recorder.unstored_successes)
+                _log.warning("could not store the outcome of a task's last calls", extra=log_fields)
         await super().stop()
         if self._adapter is not None:
             await self._adapter.stop()
