@@ -2,13 +2,15 @@
 # Installs missing servers for the tests and the demo.
 #
 #   prepare.sh                 for all tests: MariaDB, Redis, Chromium, Firefox, promtool, nginx, HAProxy, Node with
-#                              client libraries, and (best effort) mysqlclient, MySQL 9 and MariaDB 11.8
+#                              client libraries, and (best effort) mysqlclient, MySQL 9, MariaDB 11.8 and Godot 4
+#   prepare.sh JOB             for one release job: the same, but Godot only if the job is "browsers"
 #   prepare.sh regular         for .ci/run: MariaDB with its tools, Redis, libfaketime, iproute2, Chromium, and Node
 #                              with client libraries
 #   prepare.sh basic           for make test: MariaDB, Redis and libfaketime
 #   prepare.sh basic-servers   the parts of "basic" that don't need a virtual environment
 #   prepare.sh mysqlclient     only mysqlclient, with its compiler and headers
 #   prepare.sh trees           only MySQL 9 and MariaDB 11.8
+#   prepare.sh godot           only Godot 4
 #   prepare.sh mysql8 V DIR    MySQL version V (such as 8.4) from conda-forge into DIR, and Redis
 #   prepare.sh clients         only Node and the client libraries
 #   prepare.sh demo            for the demo: Redis
@@ -20,17 +22,19 @@
 # build for Python 3.14 or for Linux on ARM.
 #
 # No stable Debian release includes MySQL 9, so it is extracted from Debian unstable into its own chroot (a "tree").
-# MariaDB 11.8 is extracted from Debian 13 in the same way.
+# Godot 4 gets a tree from the same suite, and MariaDB 11.8 one from Debian 13.
 #
 #   VENV                  the directory for Python packages (default .venv)
 #   TEST_MYSQL_ROOT       the directory for MySQL 9 (default /var/cache/zzol-relay-tests/sid)
 #   TEST_MARIADB_ROOT     the directory for MariaDB 11.8 (default /var/cache/zzol-relay-tests/trixie)
-#   TEST_DEBIAN_MIRROR    the Debian mirror for both chroots (default: mmdebstrap's own)
+#   TEST_GODOT_ROOT       the directory for Godot 4 (default /var/cache/zzol-relay-tests/godot)
+#   TEST_DEBIAN_MIRROR    the Debian mirror for the chroots (default: mmdebstrap's own)
 
 set -euo pipefail
 
 mysql_root=${TEST_MYSQL_ROOT:-/var/cache/zzol-relay-tests/sid}
 mariadb_root=${TEST_MARIADB_ROOT:-/var/cache/zzol-relay-tests/trixie}
+godot_root=${TEST_GODOT_ROOT:-/var/cache/zzol-relay-tests/godot}
 mirror=${TEST_DEBIAN_MIRROR:-}
 venv=${VENV:-.venv}
 limit=300
@@ -261,7 +265,7 @@ extract_packages() {
         cp "$3/usr/share/base-passwd/group.master" "$3/etc/group"
 }
 
-# tree NAME ROOT SUITE PACKAGES SERVER: build a Debian chroot at ROOT, and check that the SERVER program runs in it.
+# tree NAME ROOT SUITE PACKAGES COMMAND...: build a Debian chroot at ROOT, and check that COMMAND runs in it.
 tree() {
     local name=$1 root=$2 partial=$2.partial log=$2.log
     if [ -e "$root/.zzol-complete" ]; then return 0; fi
@@ -283,7 +287,7 @@ tree() {
     remove_partial "$partial" || return 0
     say "making a Debian tree with $name in $root (once; at most $limit s)"
     if extract_packages "$3" "$4" "$partial" >"$log" 2>&1 </dev/null 9>&- &&
-        chroot "$partial" "$5" --no-defaults --version >>"$log" 2>&1; then
+        chroot "$partial" "${@:5}" >>"$log" 2>&1; then
         rm -rf "$partial"/var/cache/apt/archives/*.deb "$partial"/var/lib/apt/lists/*
         touch "$partial/.zzol-complete"
         mv "$partial" "$root"
@@ -294,13 +298,27 @@ tree() {
     fi
 }
 
-# Build both chroots in parallel. MySQL and MariaDB can't share one, because their packages conflict.
-trees() {
+need_mmdebstrap() {
     has mmdebstrap || install mmdebstrap debian-archive-keyring || true
     restore
-    tree "MariaDB 11.8" "$mariadb_root" trixie mariadb-server-core,mariadb-client-core /usr/sbin/mariadbd &
-    has_mysql || tree "MySQL 9" "$mysql_root" sid mysql-server-core,redis-server,valkey-server /usr/sbin/mysqld || true
+}
+
+# Build both chroots in parallel. MySQL and MariaDB can't share one, because their packages conflict.
+trees() {
+    need_mmdebstrap
+    tree "MariaDB 11.8" "$mariadb_root" trixie mariadb-server-core,mariadb-client-core \
+        /usr/sbin/mariadbd --no-defaults --version &
+    has_mysql || tree "MySQL 9" "$mysql_root" sid mysql-server-core,redis-server,valkey-server \
+        /usr/sbin/mysqld --no-defaults --version || true
     wait
+}
+
+has_godot() { grep -q '^4\.' < <(godot --version 2>/dev/null); }
+
+need_godot() {
+    if has_godot; then return 0; fi
+    need_mmdebstrap
+    tree "Godot 4" "$godot_root" sid godot /usr/bin/godot --version
 }
 
 has_mysql8() { grep -qF "Ver $1." < <("$2/bin/mysqld" --no-defaults --version 2>/dev/null); }
@@ -343,6 +361,8 @@ elif [ "${1:-}" = mysqlclient ]; then
     need_mysqlclient
 elif [ "${1:-}" = trees ]; then
     trees
+elif [ "${1:-}" = godot ]; then
+    need_godot
 elif [ "${1:-}" = mysql8 ]; then
     advice=" and try again"
     need_redis
@@ -356,5 +376,6 @@ else
     advice=", or its tests are skipped"
     need_regular
     [ "${1:-}" = regular ] || need_for_releases
+    case ${1:-} in '' | browsers) need_godot ;; esac
     [ -z "$missing" ] || [ "${CI:-}" != true ]
 fi
