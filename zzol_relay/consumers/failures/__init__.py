@@ -5,7 +5,7 @@
 2. ``failure_recorder``: stores failed attempts for operators to inspect.
 3. ``replayer``: handles the dead letters that operators replay. ``replay_queue`` finds them and tracks postponed ones,
    ``replay_scheduler`` and ``replay_lanes`` divide them among transactions, and ``unfinished_calls`` detects those that
-   crash the process. ``replay_attempts`` is its interface to ``handler_replays`` and ``calls/replays.py``.
+   crash the process. ``replay_attempts`` is its interface to ``handler_replays`` and ``consumers/calls/replays.py``.
 4. ``give_up``: calls the consumer's ``on_give_up`` callback after an event's last attempt, or after ``GiveUp``.
    ``refunds`` keeps a task from both paying and refunding.
 5. ``stops``: gives back the attempts that a graceful stop has interrupted.

@@ -11,7 +11,7 @@ Read ``calls`` first, which explains the three steps: check, call and record.
 and the event's next attempt uses that instead of calling again.
 
 **Only ``GiveUp`` compensates an event.** After a timeout, a lost connection or a crash, the call may have taken effect,
-and a refund would pay twice. Only the application can know that it hasn't. ``failures/refunds.py`` has the rule.
+and a refund would pay twice. Only the application can know that it hasn't. See ``consumers/failures/refunds.py``.
 
 **A consumer can become a task under the same name,** because both use the same group, inbox and checkpoints.
 """
