@@ -127,12 +127,12 @@ test-regular: lint ## More tests: Run make check, and the tests that .ci/run add
 
 .PHONY: test-job
 test-job: $(DEV_READY) ## More tests: Run one release job from the extended tier (JOB=heavy, mysql9 or variants)
-	@loadtest/harness/prepare.sh
+	@loadtest/harness/prepare.sh '$(JOB)'
 	$(PY) $(PYTEST) --job='$(JOB)' $(PYTEST_OPTIONS)
 
 .PHONY: test-tier
 test-tier: $(DEV_READY) ## More tests: Run one tier of make test-rest: TIER=extended, browsers, docs, integration, load or upgrades
-	@loadtest/harness/prepare.sh
+	@loadtest/harness/prepare.sh '$(TIER)'
 	$(PY) $(PYTEST) --tier='$(TIER)' $(PYTEST_OPTIONS)
 
 .PHONY: basic-servers
@@ -228,7 +228,7 @@ docs: $(DOCS_READY) ## Everyday: Build the documentation into build/docs, treati
 
 .PHONY: bench
 bench: $(DEV_READY) ## Maintenance: Run a short version of every benchmark (BENCH_ARGS= runs them in full, for an hour)
-	@loadtest/harness/prepare.sh
+	@loadtest/harness/prepare.sh bench
 	@$(PY) -m loadtest bench $(BENCH_ARGS)
 
 .PHONY: dist

@@ -36,8 +36,8 @@ FILE_MARKERS = {
 
 SLOW = (
     "alerts/", "dashboard/test_browser", "docs/test_chat", "docs/test_load_balancers", "game_server/e2e/",
-    "game_server/test_demo", "hub/sdk/", "loadtest/test_bench", "loadtest/test_chaos.py", "loadtest/test_rooms",
-    "loadtest/test_run", "server/", "recovery/test_schedules",
+    "game_server/test_demo", "hub/godot/", "hub/sdk/", "loadtest/test_bench", "loadtest/test_chaos.py",
+    "loadtest/test_rooms", "loadtest/test_run", "server/", "recovery/test_schedules",
 )  # fmt: skip
 """Beginnings of paths. Also slow: tests with the marker, with a Python program of their own, or with more time."""
 SLOW_TIMEOUT = 300
