@@ -125,7 +125,7 @@ def test_a_rejection_is_stored_and_logged_without_secrets(is_replay, engine, sta
     relay.consumer_dead_letters.replay(DeadLetterFilter())
     wait_until(lambda: inbox(engine) == {"rejected": 2})
     of_client, of_database = column(engine, "SELECT reason FROM zzol_inbox_event ORDER BY sequence")
-    assert of_client == "orders:A is unpaid\n402 for 'https://shop:***@pay.example/?key=<data>'"
+    assert of_client == "orders:A is unpaid\n402 for 'https://pay.example/<data>'"
     assert "Incorrect integer value: '<data>'" in of_database
     assert "secret" not in of_database
     logged = [record.reason for record in caplog.records if "event rejected" in record.message]
