@@ -23,6 +23,7 @@ from zzol_relay.consumers.targets import DEFAULT_CONCURRENCY, Handler
 from zzol_relay.consumers.transactions.sequence_check import GapPolicy, ReplayPolicy
 from zzol_relay.django.config import SETTING, alias_of, configs
 from zzol_relay.django.handler_transaction import handler_transaction
+from zzol_relay.django.reconnecting import reconnecting_after_pauses
 from zzol_relay.django.relays import event_types
 from zzol_relay.django.replicas import reading_from_primary
 from zzol_relay.django.threads import like_a_request
@@ -173,7 +174,7 @@ def task(
 @contextmanager
 def _around_call() -> Iterator[None]:
     # A replica may not have the rows yet that were committed with the event.
-    with like_a_request(), reading_from_primary():
+    with like_a_request(), reconnecting_after_pauses(), reading_from_primary():
         yield
 
 

@@ -70,6 +70,8 @@ _MAY_SET_LEVEL = re.compile(rb"ISOLATION | AUTOCOMMIT | \b (?:CALL|EXECUTE) \b",
 _MAY_SET_IDLE_TIMEOUT = re.compile(rb"\b (?:WAIT_TIMEOUT | IDLE_\w+_TIMEOUT | CALL | EXECUTE) \b", _FLAGS)
 _MAY_UNDO_PART = re.compile(rb"\b (?:ROLLBACK|CALL|EXECUTE) \b", _FLAGS)
 _USE = re.compile(rf"{_PREFIX} USE \b".encode(), _FLAGS)
+_ONLY_IN_TRANSACTION = re.compile(rf"{_GAP}*+ (?:SAVEPOINT|RELEASE|ROLLBACK) \b".encode(), _FLAGS)
+_STATE_IN_QUERY = re.compile(rb"\b GET_LOCK \b | := | \b INTO \s* @", _FLAGS)
 _RUNS_OTHER_STATEMENTS = re.compile(rb"\b (?:CALL|EXECUTE) \b", _FLAGS)
 # Before Python 3.11.5, a possessive group keeps a failed branch's progress, so the last branch fails without any.
 _UP_TO_SEMICOLON = re.compile(
@@ -147,6 +149,16 @@ def may_have_several_results(sql: str | bytes) -> bool:
     if second is not None and text[second:].strip():
         return True
     return not _ORDINARY.match(text) and _RUNS_OTHER_STATEMENTS.search(text) is not None
+
+
+def may_leave_session_state(sql: str | bytes) -> bool:
+    """Return whether a new connection may lack something that this sets up, such as a lock or a temporary table."""
+    text = sql.encode(errors="replace") if isinstance(sql, str) else sql
+    if _STATE_IN_QUERY.search(text):
+        return True
+    stateless = (_NEVER_COMMITS, _ONLY_IN_TRANSACTION)
+    statements = filter(None, (text[start:end].strip(b"; \t\r\n") for start, end in _statements(text)))
+    return not all(any(each.match(statement) for each in stateless) for statement in statements)
 
 
 def _mentions(words: re.Pattern[bytes], sql: str | bytes) -> bool:
