@@ -38,7 +38,10 @@ def check(
     # Creating a relay validates the URLs.
     make_relay(options.settings).stop()
     options.start_logging("warning")
-    checks = check_all(options.settings, role)
+    checks = [
+        dataclasses.replace(each, found=options.reword(each.found), fix=options.reword(each.fix))
+        for each in check_all(options.settings, role)
+    ]
     if json:
         print_json([dataclasses.asdict(each) for each in checks])
     else:

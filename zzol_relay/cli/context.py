@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -33,6 +33,8 @@ class Options:
     given: frozenset[str] = frozenset()
     file: Mapping[str, Any] = dataclasses.field(default_factory=dict, repr=False)
     """The contents of the ``--config`` file."""
+    reword: Callable[[str], str] = str
+    """Adapts the commands in a piece of advice to the program that is running, such as ``manage.py``."""
 
     def start_logging(self, default_level: str) -> None:
         """Log to stderr. ``--log-level`` overrides ``default_level``."""

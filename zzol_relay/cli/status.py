@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 import shlex
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Annotated
 
 import typer
@@ -83,6 +84,7 @@ def status(
     with open_relay(options) as relay:
         found, findings = relay.status(), relay.diagnose()
         revision = current_revision(options.settings.database_url, options.settings)
+    findings = [_reworded(finding, options.reword) for finding in findings]
     backlog, instances = found.backlog, found.instances
     critical = any(finding.level == "critical" for finding in findings)
     if json:
@@ -97,7 +99,7 @@ def status(
         )
     else:
         well: list[tuple[str, object]] = [("Health", "all is well")] if is_well(findings) else []
-        print_pairs([*well, *(pair for findings_group in group_by_advice(findings) for pair in _lines(findings_group))])
+        print_pairs([*well, *(pair for group in group_by_advice(findings) for pair in _lines(group, options.reword))])
     if not json and not health:
         print_pairs(
             [
@@ -158,12 +160,18 @@ def _counts(backlog: Backlog) -> Iterator[tuple[str, object]]:
         yield "Waiting replays", sum(backlog.consumer_replays.values())
 
 
-def _lines(findings_group: Sequence[Finding]) -> Iterator[tuple[str, object]]:
+def _reworded(finding: Finding, reword: Callable[[str], str]) -> Finding:
+    return dataclasses.replace(
+        finding, problem=reword(finding.problem), advice=reword(finding.advice), command=reword(finding.command)
+    )
+
+
+def _lines(findings_group: Sequence[Finding], reword: Callable[[str], str]) -> Iterator[tuple[str, object]]:
     yield from ((each.level.capitalize(), each.problem) for each in findings_group)
     yield "What to do", findings_group[0].advice
     yield from (("Command", each.command) for each in findings_group if each.command)
     steps = dict.fromkeys(first_step(each) for each in findings_group if not each.command)
-    yield from (("Start with", step) for step in steps)
+    yield from (("Start with", reword(step)) for step in steps)
 
 
 def first_step(finding: Finding) -> str:

@@ -129,10 +129,10 @@ def _message(alias: str, line: Check) -> checks.CheckMessage:
 
 def _in_django_words(advice: str, alias: str) -> str:
     """Replace the settings and commands of ``zzol-relay`` in the advice with their Django equivalents."""
+    from zzol_relay.django.advice import with_django_commands
+
+    advice = with_django_commands(advice, "manage.py", f"--database {alias}")
     replacements = {
-        r"zzol-relay migrate": f"manage.py migrate --database {alias}",
-        r"zzol-relay worker": f"manage.py zzol_worker --database {alias}",
-        r"(?<=['\"])zzol-relay (?=[a-z])|^zzol-relay (?=[a-z])": f"manage.py zzol --database {alias} ",
         r"\bdatabase_url\b( \(in Django: DATABASES\))?": f'DATABASES["{alias}"]',
         r"\bredis_url\b": f'"redis_url" in {SETTING}',
         r"\bgroups=True\b": '"groups": True',

@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import argparse
+import functools
+import os
+import shlex
+import sys
+from collections.abc import Callable
+from contextlib import redirect_stderr
 from typing import Any
 
 import msgspec
 import typer
 from django.core.management.base import BaseCommand
+from django.db import DEFAULT_DB_ALIAS
 from sqlalchemy import Engine, event
 
 from zzol_relay.cli.context import Options
 from zzol_relay.cli.failures import exit_on_error
 from zzol_relay.cli.program import app
+from zzol_relay.django.advice import NOT_IN_DJANGO, RewritingStream, with_django_commands
 from zzol_relay.django.config import alias_of, configs
 from zzol_relay.django.databases import engine_of
-
-_NOT_HERE = ("serve", "init", "loadtest", "worker")
-"""Commands that are omitted because they don't act on the project's outbox, or have their own management command."""
 
 
 class Command(BaseCommand):
@@ -34,8 +39,12 @@ class Command(BaseCommand):
         # Remove the CLI's global options, which would load settings from outside Django.
         program.callback, program.params = None, []
         program.help = "Operate zzol-relay with the settings of this project."
-        program.commands = {name: each for name, each in program.commands.items() if name not in _NOT_HERE}
+        program.commands = {name: each for name, each in program.commands.items() if name not in NOT_IN_DJANGO}
         with exit_on_error():
+            reword = functools.partial(with_django_commands, program=_program(), options=_project_options(options))
+        _reword_help(program, reword)
+        stderr: Any = RewritingStream(sys.stderr, reword)
+        with redirect_stderr(stderr), exit_on_error():
             alias = alias_of(options["database"])
             engine = engine_of(alias)
             settings = msgspec.structs.replace(configs()[alias].settings, database_url=str(engine.url))
@@ -46,10 +55,33 @@ class Command(BaseCommand):
                 event.listen(Engine, "do_connect", listener)
             try:
                 level = "debug" if options["verbosity"] > 1 else None
-                program.main(options["arguments"] or ["--help"], "manage.py zzol", obj=Options(settings, level, False))
+                given = Options(settings, level, False, reword=reword)
+                program.main(options["arguments"] or ["--help"], "manage.py zzol", obj=given)
             except SystemExit as end:
                 if end.code:
                     raise
             finally:
                 for listener in listeners:
                     event.remove(Engine, "do_connect", listener)
+
+
+def _program() -> str:
+    """Return how Django was started, so that a suggested command can be pasted into the same terminal."""
+    script = sys.argv[0] if sys.argv[1:2] == ["zzol"] else "manage.py"
+    if os.path.basename(script) == "__main__.py":
+        return "python -m django"
+    return f"python {shlex.quote(script)}" if script.endswith(".py") else shlex.quote(script)
+
+
+def _project_options(options: dict[str, Any]) -> str:
+    given = {name: options.get(name) for name in ("settings", "pythonpath", "database")}
+    # "migrate" defaults to the database "default", but our commands default to the first outbox.
+    if not given["database"] and (first := alias_of(None)) != DEFAULT_DB_ALIAS:
+        given["database"] = first
+    return " ".join(f"--{name} {shlex.quote(value)}" for name, value in given.items() if value)
+
+
+def _reword_help(command: Any, reword: Callable[[str], str]) -> None:
+    command.help = command.help and reword(command.help)
+    for subcommand in getattr(command, "commands", {}).values():
+        _reword_help(subcommand, reword)

@@ -1,0 +1,49 @@
+"""Replace the ``zzol-relay`` commands in a message with those that work in a Django project."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Any, TextIO
+
+from zzol_relay.cli.program import app
+
+NOT_IN_DJANGO = ("serve", "init", "loadtest", "worker")
+"""Commands that ``manage.py zzol`` omits, because they don't act on the project's outbox or have an equivalent."""
+
+_GROUPS = {str(group.name) for group in app.registered_groups}
+_NAMES = _GROUPS.union(str(command.name) for command in app.registered_commands).difference(NOT_IN_DJANGO)
+_COMMAND = re.compile(
+    r"zzol-relay (?:"
+    r"(?P<zzol_consumers>worker MODULE:NAME)"
+    r"|(?P<zzol_worker>worker\b)"
+    r"|(?P<migrate>migrate\b(?! --))"
+    rf"|(?P<zzol>(?=(?:{'|'.join(sorted(_NAMES))})(?![\w-]))))"
+)
+
+
+def with_django_commands(text: str, program: str, options: str) -> str:
+    """Rewrite each command for ``program``, such as ``manage.py``. ``options`` follow the management command's name."""
+
+    def rewrite(found: re.Match[str]) -> str:
+        command = f"{program} {found.lastgroup} {options}".rstrip()
+        return f"{command} " if found.lastgroup == "zzol" else command
+
+    text = text.replace("adding MODULE:NAME if", "or 'zzol-relay worker MODULE:NAME' if")
+    return _COMMAND.sub(rewrite, text)
+
+
+class RewritingStream:
+    """Wraps stderr, where the commands write their notes, errors and logs, but never an event's data."""
+
+    def __init__(self, stream: TextIO, rewrite: Callable[[str], str]) -> None:
+        self._stream = stream
+        self._rewrite = rewrite
+
+    def write(self, text: str) -> int:
+        # Click writes bytes to find out whether a stream is binary, and expects the stream's own error.
+        self._stream.write(self._rewrite(text) if isinstance(text, str) else text)
+        return len(text)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
