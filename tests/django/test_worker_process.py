@@ -7,6 +7,7 @@ from sqlalchemy import create_engine
 
 from tests.support.consumers import KEY, add_numbers, pending
 from tests.support.databases import ON_ONE_DATABASE
+from tests.support.waiting import wait_until
 from zzol_relay import Relay, Stream, migrate
 from zzol_relay.base.redis.keys import stream_keys
 
@@ -100,3 +101,44 @@ def test_a_stuck_call_ends_the_worker_with_an_error_and_uses_an_attempt(start, r
     assert "a call of task billing has run for" in worker.errors
     assert [one["times_delivered"] for one in pending(redis_client)] == [1]
     assert redis_client.exists(f"{KEY}:group:billing:turn")
+
+
+def test_a_reload_waits_for_the_running_call_and_survives_a_syntax_error(
+    project, run_child, django_env, redis_client, tmp_path
+):
+    source = tmp_path / "consumers.py"
+    program = """
+import os, time
+from zzol_relay.django import task
+
+@task("billing", stream="orders")
+def bill(event):
+    print("calling", "VERSION", event.data)
+    while event.data == 1 and not os.path.exists(os.environ["FOLDER"] + "/go"):
+        time.sleep(0.01)
+"""
+
+    def edit(text, until):
+        """Keep saving the file, because the reloader may not have noted its time yet."""
+        source.write_text(text)
+        wait_until(lambda: until() or source.touch(), 60)
+
+    source.write_text(program.replace("VERSION", "old"))
+    (tmp_path / "manage.py").write_text(MANAGE)
+    migrate(f"sqlite:///{tmp_path}/other.db")
+    add_numbers(redis_client, "A", [1, 2])
+    env = {"FOLDER": str(tmp_path), "SHUTDOWN_TIMEOUT": "30", "PYTHONUNBUFFERED": "1", **django_env}
+    worker = run_child(tmp_path / "manage.py", "zzol_consumers", "--reload", **env)
+    try:
+        worker.wait_for_line("calling")
+        edit("def broken(:", until=lambda: "has changed" in worker.errors)
+        # Without a graceful stop, the call would be repeated.
+        (tmp_path / "go").touch()
+        wait_until(lambda: "has failed" in worker.errors, 60)
+        assert "SyntaxError" in worker.errors
+        edit(program.replace("VERSION", "new"), until=lambda: len(worker.lines) == 2)
+    finally:
+        (tmp_path / "go").touch()
+        worker.kill(signal.SIGTERM)
+    assert worker.wait(60) == 0
+    assert worker.lines == ["calling old 1", "calling new 2"]

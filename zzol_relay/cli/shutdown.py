@@ -19,14 +19,23 @@ _log = get_logger("zzol_relay.cli")
 _EXIT_GRACE_SECONDS = 1.5
 
 
+class Restart(SystemExit):
+    """Stops the command gracefully. The process exits with this code even if the stop takes too long."""
+
+    code: int
+
+
 def run_until_stopped(
     relays: Sequence[Relay],
     start: Callable[[], object],
     stop: Callable[[], object],
     *,
     stop_within: float | None = None,
+    watch: Callable[[], object] | None = None,
 ) -> None:
     """Call ``start``, and call ``stop`` after SIGTERM, SIGINT or an error, which is then raised.
+
+    ``watch`` runs beside ``start``, and may raise such an error too.
 
     If the process is still alive ``stop_within`` seconds later, it exits with code 1, even in the middle of a call. The
     default follows from the relays' ``shutdown_timeout``. A second signal ends the process immediately.
@@ -35,9 +44,9 @@ def run_until_stopped(
         stop_within = max(relay.settings.shutdown_timeout for relay in relays) + _EXIT_GRACE_SECONDS
     reasons = StopReasons()
 
-    def run() -> None:
+    def run(work: Callable[[], object]) -> None:
         try:
-            start()
+            work()
         except BaseException as error:
             reasons.add(error)
 
@@ -45,9 +54,11 @@ def run_until_stopped(
     forced_exit = _ForcedExit(stop_within)
     try:
         # Start on another thread, so that signals are handled even while startup is waiting for a server.
-        threading.Thread(target=run, name="zzol-relay-start", daemon=True).start()
+        threading.Thread(target=run, args=(start,), name="zzol-relay-start", daemon=True).start()
+        if watch is not None:
+            threading.Thread(target=run, args=(watch,), name="zzol-relay-watch", daemon=True).start()
         first = reasons.wait(lambda: _stuck_call(relays))
-        forced_exit.begin()
+        forced_exit.begin(first.code if isinstance(first, Restart) else Exit.FAILED)
         wait_for_duplicates(first)
         end_on_next_signal()
         if not isinstance(first, BaseException):
@@ -56,7 +67,7 @@ def run_until_stopped(
         stop()
     if isinstance(first, BaseException):
         # A program that has called the command may handle the error, and go on.
-        if not are_calls_running():
+        if isinstance(first, Exception) and not are_calls_running():
             forced_exit.cancel()
         raise first
 
@@ -74,11 +85,13 @@ class _ForcedExit:
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
+        self._code: int = Exit.FAILED
         self._has_begun = threading.Event()
         self._is_canceled = threading.Event()
         threading.Thread(target=self._wait, name="zzol-relay-forced-exit", daemon=True).start()
 
-    def begin(self) -> None:
+    def begin(self, code: int) -> None:
+        self._code = code
         self._has_begun.set()
 
     def cancel(self) -> None:
@@ -92,4 +105,4 @@ class _ForcedExit:
             "this worker could not stop in time and is exiting; other workers take over its events when its"
             " claims expire"
         )
-        os._exit(Exit.FAILED)
+        os._exit(self._code)

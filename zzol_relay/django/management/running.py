@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from argparse import ArgumentParser
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any
 
@@ -19,6 +19,7 @@ from zzol_relay.cli import logs
 from zzol_relay.cli.failures import explain
 from zzol_relay.cli.shutdown import run_until_stopped
 from zzol_relay.django.config import alias_of, configs
+from zzol_relay.django.management.reloading import restart_on_change
 from zzol_relay.django.relays import stop_relays
 from zzol_relay.metrics import Metrics
 from zzol_relay.probes import serve_probes
@@ -51,7 +52,7 @@ class RunningCommand(BaseCommand):
             with ExitStack() as probes:
                 if options["probe_port"] is not None:
                     _serve_probes(relays, options["probe_host"], options["probe_port"], probes)
-                _run(relays)
+                _run(relays, restart_on_change if options.get("reload") else None)
         except RelayError as error:
             code, text = explain(error)
             raise CommandError(text, returncode=code) from error
@@ -69,8 +70,8 @@ def _serve_probes(relays: Sequence[Relay], host: str, port: int, probes: ExitSta
     probes.enter_context(serve_probes(relays[0], port, host))
 
 
-def _run(relays: Sequence[Relay]) -> None:
-    run_until_stopped(relays, lambda: _start(relays), lambda: _stop(relays))
+def _run(relays: Sequence[Relay], watch: Callable[[], None] | None = None) -> None:
+    run_until_stopped(relays, lambda: _start(relays), lambda: _stop(relays), watch=watch)
 
 
 def _start(relays: Sequence[Relay]) -> None:
