@@ -48,7 +48,7 @@ def test_a_task_goes_on_with_the_orm_a_transaction_or_its_cursor(call, time_out,
             record("orders:A", "exported")
         cursor.execute("SELECT 1")
         time_out()
-        cursor.execute("INSERT INTO shop_order (name) VALUES (%s)", ["cursor"])
+        cursor.execute("INSERT INTO shop_order (name, total) VALUES (%s, 0)", ["cursor"])
     assert names(engine) == ["orm", "atomic", "cursor"]
     assert connection.execute_wrappers == []
 
