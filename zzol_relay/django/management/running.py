@@ -18,6 +18,7 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.cli import logs
 from zzol_relay.cli.failures import explain
 from zzol_relay.cli.shutdown import run_until_stopped
+from zzol_relay.consumers.monitoring.job_log import JOB_LOGGER
 from zzol_relay.django.config import alias_of, configs
 from zzol_relay.django.management.reloading import restart_on_change
 from zzol_relay.django.relays import stop_relays
@@ -46,6 +47,9 @@ class RunningCommand(BaseCommand):
         logs.reenable_our_loggers()
         if not logging.getLogger("zzol_relay").hasHandlers():
             logs.configure(("warning", "info", "debug", "debug")[options["verbosity"]], json=False)
+        if options["verbosity"] > 1:
+            # The project's LOGGING may have a higher level.
+            logging.getLogger(JOB_LOGGER).setLevel(logging.DEBUG)
         try:
             aliases = [alias_of(options["database"])] if options["database"] else list(configs())
             relays = self.make_relays(aliases, options)
