@@ -32,6 +32,7 @@ def run_until_stopped(
     *,
     stop_within: float | None = None,
     watch: Callable[[], object] | None = None,
+    is_program: bool = True,
 ) -> None:
     """Call ``start``, and call ``stop`` after SIGTERM, SIGINT or an error, which is then raised.
 
@@ -39,6 +40,8 @@ def run_until_stopped(
 
     If the process is still alive ``stop_within`` seconds later, it exits with code 1, even in the middle of a call. The
     default follows from the relays' ``shutdown_timeout``. A second signal ends the process immediately.
+
+    Pass ``is_program=False`` if another program has called the command. It then goes on, unless a call is left running.
     """
     if stop_within is None:
         stop_within = max(relay.settings.shutdown_timeout for relay in relays) + _EXIT_GRACE_SECONDS
@@ -65,10 +68,9 @@ def run_until_stopped(
             _log.info("stopping", extra={"signal": first.name})
     finally:
         stop()
+    if not is_program and not are_calls_running():
+        forced_exit.cancel()
     if isinstance(first, BaseException):
-        # A program that has called the command may handle the error, and go on.
-        if isinstance(first, Exception) and not are_calls_running():
-            forced_exit.cancel()
         raise first
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 from argparse import ArgumentParser
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
@@ -30,6 +30,12 @@ _log = get_logger("zzol_relay.cli")
 
 class RunningCommand(BaseCommand):
     """Runs the relays from ``make_relays`` until SIGTERM or SIGINT. A second signal ends the process immediately."""
+
+    _is_program = False
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        self._is_program = True
+        super().run_from_argv(argv)
 
     def make_relays(self, aliases: Sequence[str], options: dict[str, Any]) -> list[Relay]:
         raise NotImplementedError
@@ -56,7 +62,13 @@ class RunningCommand(BaseCommand):
             with ExitStack() as probes:
                 if options["probe_port"] is not None:
                     _serve_probes(relays, options["probe_host"], options["probe_port"], probes)
-                _run(relays, restart_on_change if options.get("reload") else None)
+                run_until_stopped(
+                    relays,
+                    lambda: _start(relays),
+                    lambda: _stop(relays),
+                    watch=restart_on_change if options.get("reload") else None,
+                    is_program=self._is_program,
+                )
         except RelayError as error:
             code, text = explain(error)
             raise CommandError(text, returncode=code) from error
@@ -74,10 +86,6 @@ def _serve_probes(relays: Sequence[Relay], host: str, port: int, probes: ExitSta
     probes.enter_context(serve_probes(relays[0], port, host))
 
 
-def _run(relays: Sequence[Relay], watch: Callable[[], None] | None = None) -> None:
-    run_until_stopped(relays, lambda: _start(relays), lambda: _stop(relays), watch=watch)
-
-
 def _start(relays: Sequence[Relay]) -> None:
     for relay in relays:
         # Don't restart a relay that a signal has already stopped.
@@ -86,7 +94,11 @@ def _start(relays: Sequence[Relay]) -> None:
 
 def _stop(relays: Sequence[Relay]) -> None:
     # Stop the relays together, or one slow handler would use up the time of the other databases' consumers.
-    others = [call_on_thread(relay.stop, name="zzol-relay-stop") for relay in relays[1:]]
+    others = []
+    # If no thread can start, the last line stops the remaining relays.
+    with suppress(RuntimeError):
+        for relay in relays[1:]:
+            others.append(call_on_thread(relay.stop, name="zzol-relay-stop"))
     try:
         relays[0].stop()
     finally:
