@@ -10,7 +10,7 @@ import dataclasses
 import uuid
 from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, Literal, overload
 
 from django.conf import settings
 from django.utils import timezone
@@ -40,6 +40,18 @@ publish_listeners: list[Callable[[str, Event], None]] = []
 """Callbacks registered by ``testing``. They are called with the database alias and each direct event."""
 
 
+@overload
+def record(
+    channel: str | Event, type: str = "", data: Any = None, *,
+    at: datetime | timedelta | str | None = None, name: str | None = None, replace: Literal[True] = True,
+    using: str | None = None,
+) -> Event: ...  # fmt: skip
+@overload
+def record(
+    channel: str | Event, type: str = "", data: Any = None, *,
+    at: datetime | timedelta | str | None = None, name: str | None = None, replace: bool,
+    using: str | None = None,
+) -> Event | None: ...  # fmt: skip
 def record(
     channel: str | Event,
     type: str = "",
@@ -47,15 +59,17 @@ def record(
     *,
     at: datetime | timedelta | str | None = None,
     name: str | None = None,
+    replace: bool = True,
     using: str | None = None,
-) -> Event:
+) -> Event | None:
     """Record an event in the current ``transaction.atomic()`` block, to be published when the transaction commits.
 
     ``data`` can be anything that ``DjangoJSONEncoder`` accepts. To set more fields, pass an ``Event`` instead of the
     channel. To schedule the event, pass a time or a delay as ``at``. Returns the event with its ID and timestamp. Its
     channel is locked and its ``sequence`` assigned only at the commit, so you can call this anywhere in the block.
 
-    A scheduled event with a ``name`` replaces the channel's waiting event of that name.
+    A scheduled event with a ``name`` replaces the channel's waiting event of that name. With ``replace=False``, the
+    waiting event is kept instead, and the result is None.
 
     If the transaction or an enclosing savepoint is rolled back, the event isn't published. Raises ``RecordingError``
     outside a transaction, and ``EventError`` if the event is invalid. The transaction remains usable after these
@@ -67,8 +81,8 @@ def record(
         at = timezone.make_aware(at, timezone.get_default_timezone())
     with atomic_connection(alias) as wrapper:
         recorder = process_of(running_relay(alias)).outbox.recorder
-        if at is not None or name is not None:
-            return recorder.schedule(join_transaction(wrapper, recorder), event, at, name)
+        if at is not None or name is not None or not replace:
+            return recorder.schedule(join_transaction(wrapper, recorder), event, at, name, replace=replace)
         return recorder.record_all(join_transaction(wrapper, recorder), (event,))[0]
 
 

@@ -93,10 +93,13 @@ class ScheduledStore:
                 raise repeated_timer_id(row.event, "was scheduled before") from error
             raise
 
-    def replace(self, connection: Connection, row: OutgoingEvent, at: datetime | timedelta, name: str) -> None:
-        """Like ``add``, but the event takes the place of its channel's timer with this name, if there is one."""
+    def add_named(
+        self, connection: Connection, row: OutgoingEvent, at: datetime | timedelta, name: str, *, replace: bool
+    ) -> bool:
+        """Like ``add``, but replace the channel's waiting timer with this name, or else keep it and return False."""
         kind, value = _at_parameter(at)
-        self._named.replace(connection, kind, {**scheduled_values(row), "at": value, "name": name})
+        values = {**scheduled_values(row), "at": value, "name": name}
+        return self._named.store(connection, kind, values, replace=replace)
 
     def cancel_named(self, connection: Connection, channel: str, name: str) -> bool:
         """Cancel the channel's timer with this name. Returns False if none is waiting."""
