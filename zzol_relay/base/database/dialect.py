@@ -11,7 +11,7 @@ import zlib
 from collections.abc import Callable
 from typing import Any
 
-from sqlalchemy import BigInteger, DateTime, Float, Integer, LargeBinary, String, func, literal
+from sqlalchemy import BigInteger, Column, ColumnElement, DateTime, Float, Integer, LargeBinary, String, func, literal
 from sqlalchemy.dialects import mysql
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.functions import FunctionElement
@@ -126,3 +126,12 @@ def blob() -> TypeEngine[bytes]:
 def uuid_bytes() -> TypeEngine[bytes]:
     """A UUID as 16 bytes."""
     return LargeBinary(16).with_variant(mysql.BINARY(16), "mysql", "mariadb")
+
+
+def unconverted(*columns: Column[Any]) -> list[ColumnElement[Any]]:
+    """Prepare columns for a query on the application's connection.
+
+    Django's SQLite connections parse the values of DATETIME columns, and SQLAlchemy then fails to parse them again. An
+    expression has no declared type, so the driver leaves it alone.
+    """
+    return [func.coalesce(each, each).label(each.name) if isinstance(each.type, DateTime) else each for each in columns]

@@ -20,7 +20,7 @@ from sqlalchemy.exc import IntegrityError, StatementError
 from zzol_relay.base.database.connections.application.foreign_session import on_latest
 from zzol_relay.base.database.connections.binary_values import bytes_safe
 from zzol_relay.base.database.connections.errors import is_denied, is_missing_column
-from zzol_relay.base.database.dialect import utc_now
+from zzol_relay.base.database.dialect import unconverted, utc_now
 from zzol_relay.base.errors import InvalidEventError, RecordingError, SchemaError
 from zzol_relay.outbox.sql.insert_id import keeping_insert_id
 from zzol_relay.outbox.sql.prepared import PreparedSql
@@ -48,7 +48,8 @@ class NamedTimers:
         self._replace = {kind: PreparedSql(replacement(table, due)) for kind, due in due_times.items()}
         self._claim = {kind: PreparedSql(replacement(table, due, keeps=True)) for kind, due in due_times.items()}
         is_due = (table.c.due_at <= utc_now()).label("is_due")
-        self._read = PreparedSql(select(table, is_due).where(table.c.id == bindparam("row")).with_for_update())
+        stored = select(*unconverted(*table.c), is_due).where(table.c.id == bindparam("row"))
+        self._read = PreparedSql(stored.limit(1).with_for_update())
         self._cancel = PreparedSql(_cancellation_on_sqlite(table) if is_sqlite else _cancellation(table))
 
     def store(self, connection: Connection, kind: type, values: dict[str, Any], *, replace: bool) -> bool:
