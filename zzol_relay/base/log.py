@@ -11,6 +11,7 @@ import math
 from collections.abc import Hashable, Mapping, MutableMapping
 from typing import Any
 
+from zzol_relay.base.reporting.sentry import redact_for_sentry
 from zzol_relay.base.reporting.tracebacks import redact_traceback
 
 _DEFERRED_FIELDS = "_zzol_fields"
@@ -76,7 +77,7 @@ def get_logger(name: str) -> _Logger:
     logger = logging.getLogger(name)
     if _add_deferred_fields not in logger.filters:
         # Run before the application's filters, so that they can see the fields.
-        logger.filters[:0] = [_add_deferred_fields, redact_traceback]
+        logger.filters[:0] = [_add_deferred_fields, redact_traceback, redact_for_sentry]
     return _Logger(logger)
 
 

@@ -13,6 +13,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any
 
+from zzol_relay.base.reporting.sentry import initialized_sentry
+
 _is_internal: ContextVar[bool] = ContextVar("zzol_relay_is_internal", default=False)
 _NO_TRACER = nullcontext()
 
@@ -53,21 +55,21 @@ def _unsampled_context(suppress: Any) -> Iterator[None]:
 
 
 def _suppress_sentry() -> AbstractContextManager[object]:
-    new_scope = _imported("sentry_sdk", "new_scope")
-    return _NO_TRACER if new_scope is None else _unsampled_scope(new_scope)
+    sentry = initialized_sentry()
+    return _NO_TRACER if sentry is None else _unsampled_scope(sentry)
 
 
 @contextmanager
-def _unsampled_scope(new_scope: Any) -> Iterator[None]:
-    """Suppress Sentry's spans with a no-op parent.
+def _unsampled_scope(sentry: Any) -> Iterator[None]:
+    """Suppress Sentry's spans with a no-op parent, and its breadcrumbs with a scope that is then discarded.
 
     An unsampled incoming trace is not enough: a ``traces_sampler`` overrides that.
     """
     # sentry-sdk 2 calls the class NoOpStreamedSpan. Versions with neither class don't send parentless spans, so
     # clearing the span is enough.
     no_op_span = _imported("sentry_sdk.traces", "NoOpSpan") or _imported("sentry_sdk.traces", "NoOpStreamedSpan")
-    with new_scope() as scope:
-        scope.span = None if no_op_span is None else no_op_span()
+    with sentry.isolation_scope():
+        sentry.Scope.get_current_scope().span = None if no_op_span is None else no_op_span()
         yield
 
 

@@ -69,9 +69,7 @@ def format_without_data(exc_info: Sequence[object]) -> str:
     error = exc_info[1]
     if not isinstance(error, BaseException):
         return ""
-    known = exc_info.data if isinstance(exc_info, _ExcInfo) else ()
-    data = [_decoded(each) for each in known]
-    return "".join(_parts(error, data, set())).rstrip("\n")
+    return "".join(_parts(error, data_of(exc_info), set())).rstrip("\n")
 
 
 def summary_without_data(exc_info: Sequence[object]) -> str:
@@ -80,8 +78,12 @@ def summary_without_data(exc_info: Sequence[object]) -> str:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     assert isinstance(error, BaseException)
-    known = exc_info.data if isinstance(exc_info, _ExcInfo) else ()
-    return f"{_name_of(type(error))}: {redacted_message(error, *map(_decoded, known))}"
+    return f"{_name_of(type(error))}: {redacted_message(error, *data_of(exc_info))}"
+
+
+def data_of(exc_info: Sequence[object]) -> list[object]:
+    """Return the data that was passed to ``redacting_exc_info``. An ordinary ``exc_info`` has none."""
+    return [_decoded(each) for each in exc_info.data] if isinstance(exc_info, _ExcInfo) else []
 
 
 def _decoded(data: object) -> object:
