@@ -12,14 +12,15 @@ To read the code, begin with ``events``. Throughout this package, a ``wrapper`` 
 - Setup: ``relays`` manages this process's relays, and ``config`` and ``databases`` read Django's settings. ``apps`` and
   ``models`` connect Django's signals.
 - Consumers: ``consumers`` declares consumers and tasks. Handlers and callbacks run inside a ``handler_transaction``
-  with an ``idle_limit``.
+  with an ``idle_limit``. ``tasks`` is the backend for ``django.tasks``, and ``queues`` reads its setting.
 - Hub: ``asgi`` serves the hub, and authenticates clients with ``handshakes``, ``hub_users``, ``sessions`` and
   ``logins``. ``blocks`` bans users.
 - Connections: ``threads`` cleans up connections on consumer and hub threads. ``replicas`` handles routers that send
   reads to a replica, and ``consistent_reads`` makes a state match its position.
 - Django Channels: ``channels`` is the channel layer, and ``callers`` finds the transaction that a send belongs to.
 - Tools: ``management`` contains the commands, ``tables`` supports ``migrate`` and ``flush``, ``checks`` adds system
-  checks, ``dashboard`` is a view, ``testing`` provides test helpers, and ``clocks`` the test clocks.
+  checks, ``dashboard`` is a view, ``testing`` provides test helpers, and ``clocks`` the test clocks. ``inline`` and
+  ``inline_outbox`` run consumers in tests.
 """
 
 from zzol_relay.django.asgi import with_hub

@@ -13,6 +13,7 @@ from django.db.models.signals import pre_migrate
 from zzol_relay.django.callers import track_connections
 from zzol_relay.django.checks import check_relay
 from zzol_relay.django.config import SETTING, configs, store_database_names
+from zzol_relay.django.declarations import declare_queues
 from zzol_relay.django.live_server import is_starting_live_server
 from zzol_relay.django.logins import watch_logins
 from zzol_relay.django.relays import reset_relays, running_relay
@@ -36,6 +37,7 @@ class RelayConfig(AppConfig):
             os.register_at_fork(before=_close_sqlite_for_live_server)
         if apps.is_installed("django.contrib.auth"):
             watch_logins()
+        declare_queues()
 
 
 def _start_relays(**signal: Any) -> None:
@@ -50,7 +52,7 @@ def _start_relays(**signal: Any) -> None:
 
 
 def _follow_setting(setting: str, **signal: Any) -> None:
-    if setting == SETTING:
+    if setting in (SETTING, "TASKS"):
         reset_relays()
 
 

@@ -20,6 +20,7 @@ from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.telemetry import Observer
 from zzol_relay.django.live_server import live_server_id
 from zzol_relay.django.private import in_tests
+from zzol_relay.django.queues import STREAM_DEFAULTS, queues
 from zzol_relay.outbox.recurring.schedule import Schedule, read_schedules
 
 SETTING = "ZZOL_RELAY"
@@ -40,6 +41,7 @@ class Config:
     autostart: bool
     observers: tuple[Observer, ...]
     recurring: tuple[Schedule, ...] = ()
+    has_test_prefix: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -119,22 +121,37 @@ def layer_config(options: Mapping[str, object]) -> LayerConfig:
 
 @functools.cache
 def _configs(testing: bool, *database_names: object) -> dict[str, Config]:
-    configured: Any = getattr(django_settings, SETTING, None)
+    of_queues = [queue.stream for queue in queues()]
+    configured: Any = getattr(django_settings, SETTING, {} if of_queues else None)
     parts: Sequence[Any] = configured if isinstance(configured, list | tuple) else [configured]
     if not parts or not all(isinstance(part, Mapping) for part in parts):
         raise ConfigurationError(f'add a dict to your settings, such as {SETTING} = {{"streams": ["room"]}}')
     found: dict[str, Config] = {}
     for part in parts:
         try:
-            config = _config({str(key).lower(): value for key, value in part.items()}, testing)
+            config = _config({str(key).lower(): value for key, value in part.items()}, testing, of_queues)
             _refuse_sharing(config, found.values())
         except ConfigurationError as error:
             raise ConfigurationError(f"{SETTING}: {error}") from None
         found[config.database] = config
+    for name in of_queues:
+        _add_queue(found, name)
     return {alias: _for_tests(config) if testing or _has_test_database() else config for alias, config in found.items()}
 
 
-def _config(values: dict[str, Any], testing: bool) -> Config:
+def _add_queue(found: dict[str, Config], stream: str) -> None:
+    """Add a queue's stream to the outbox of ``default``, or else to the first one, unless ``streams`` lists it."""
+    if any(stream in config.streams for config in found.values()):
+        return
+    config = found.get(DEFAULT_DB_ALIAS) or next(iter(found.values()))
+    try:
+        streams = {**config.streams, stream: _stream(stream, {}, [stream])}
+    except ConfigurationError as error:
+        raise ConfigurationError(f"TASKS: a queue's name becomes part of a stream's name: {error}") from None
+    found[config.database] = dataclasses.replace(config, streams=streams)
+
+
+def _config(values: dict[str, Any], testing: bool, of_queues: Sequence[str]) -> Config:
     known = (*_OWN_KEYS, *Settings.__struct_fields__)
     for key in values:
         if key == "database_url":
@@ -144,7 +161,7 @@ def _config(values: dict[str, Any], testing: bool) -> Config:
     alias = values.pop("database", DEFAULT_DB_ALIAS)
     if not isinstance(alias, str) or alias not in connections.settings:
         raise ConfigurationError(f"database must be one of the aliases in DATABASES: {', '.join(connections.settings)}")
-    streams = by_name(_streams(values.pop("streams", ())))
+    streams = by_name(_streams(values.pop("streams", ()), of_queues))
     return Config(
         database=alias,
         streams=streams,
@@ -162,13 +179,19 @@ def _listed(key: str, configured: Any) -> list[Any]:
     return list(configured)
 
 
-def _streams(configured: Any) -> list[Stream]:
+def _streams(configured: Any, of_queues: Sequence[str]) -> list[Stream]:
     if isinstance(configured, Mapping):
-        return [_stream(name, options) for name, options in configured.items()]
-    return [each if isinstance(each, Stream) else _stream(each, {}) for each in _listed("streams", configured)]
+        return [_stream(name, options, of_queues) for name, options in configured.items()]
+    return [_stream(each, {}, of_queues) for each in _listed("streams", configured)]
 
 
-def _stream(name: Any, options: Any) -> Stream:
+def _stream(name: Any, options: Any, of_queues: Sequence[str]) -> Stream:
+    if isinstance(name, Stream):
+        if name.name not in of_queues:
+            return name
+        # A Stream doesn't show whether its single shard was chosen.
+        shards = name.shards if name.shards > 1 else STREAM_DEFAULTS["shards"]
+        return msgspec.structs.replace(name, shards=shards, groups=True)
     if not isinstance(name, str) or not isinstance(options, Mapping):
         raise ConfigurationError('write the streams as ["room"], or as {"room": {"shards": 4}}')
     values = {str(key).lower(): value for key, value in options.items()}
@@ -176,7 +199,8 @@ def _stream(name: Any, options: Any) -> Stream:
     for key in values.keys() - known:
         hint = suggestion(key, known) or f"; there are {', '.join(known)}"
         raise ConfigurationError(f"stream {name!r}: {key!r} is unknown{hint}")
-    return Stream(name=name, **values)
+    defaults = STREAM_DEFAULTS if name in of_queues else {}
+    return Stream(name=name, **defaults | values)
 
 
 def _observer(configured: Any) -> Observer:
@@ -228,7 +252,7 @@ def _uses_test_database(alias: str) -> bool:
 def _for_tests(config: Config) -> Config:
     """Isolate the configuration, so that tests can't touch the real streams, or real tables in another schema."""
     settings = msgspec.structs.replace(config.settings, schema=None, key_prefix=f"test-{uuid.uuid4().hex[:12]}")
-    return dataclasses.replace(config, settings=settings)
+    return dataclasses.replace(config, settings=settings, has_test_prefix=True)
 
 
 def _for_live_server(config: Config, server_id: str) -> Config:

@@ -1,4 +1,4 @@
-"""Detect test runs using Django's private attributes. See ``base/private_access.py`` for the policy on these."""
+"""Our uses of Django's private attributes. See ``base/private_access.py`` for the policy on these."""
 
 from __future__ import annotations
 
@@ -25,3 +25,9 @@ def is_from_test_case(block: Any) -> bool:
     if answer is None and in_tests():
         raise unsupported("Django", "_from_testcase")
     return bool(answer)
+
+
+def set_return_value(task_result: object, value: object) -> None:
+    """Fill in a frozen ``TaskResult``. Django's own backends do the same, and there is no public way."""
+    if hasattr(task_result, "_return_value"):
+        object.__setattr__(task_result, "_return_value", value)

@@ -12,7 +12,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db import connections
 
@@ -27,8 +27,12 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.base.private_access import call_before_exit
 from zzol_relay.django.config import LAYER_BACKEND, Config, alias_of, configs, forget_configs, layer_streams
 from zzol_relay.django.databases import engine_of, is_real_database_in_tests, is_test_in_memory
+from zzol_relay.django.live_server import live_server_id
 from zzol_relay.django.private import in_tests
 from zzol_relay.typed.declarations import EventTypes
+
+if TYPE_CHECKING:
+    from zzol_relay.testing.redis.keys import LeftoverKeys
 
 _log = get_logger("zzol_relay")
 
@@ -160,10 +164,14 @@ def _make(config: Config, worker: bool | None) -> _CachedRelay:
         process_of(relay).add_schedule(schedule)
     if in_tests():
         from zzol_relay.django.clocks import clock_of_test
+        from zzol_relay.testing.consuming import consumer_checks
 
         # Tests must not depend on the time of day.
         process_of(relay).declared_schedules.are_enabled = False
         process_of(relay).clock = functools.partial(clock_of_test, alias)
+        consumer_checks[relay] = functools.partial(_refuse_missing_consumers, alias)
+    if config.has_test_prefix:
+        _leftover_keys(os.getpid()).add(relay, is_shared=config.autostart and live_server_id() is not None)
     for stream in layer_streams():
         process_of(relay).adapter_streams.add_adapter(stream, LAYER_BACKEND)
     for listener in tuple(relay_listeners):
@@ -171,6 +179,35 @@ def _make(config: Config, worker: bool | None) -> _CachedRelay:
     has_test_database = in_tests() and not is_real_database_in_tests(alias)
     cached = _relays[alias] = _CachedRelay(relay, config, connections.settings[alias]["NAME"], has_test_database)
     return cached
+
+
+def _refuse_missing_consumers(alias: str, relay: Relay) -> None:
+    """Keep the async test helpers, which run only a relay's own consumers, from skipping the project's."""
+    from zzol_relay.django.declarations import load_consumers
+
+    for name, (its_alias, _) in load_consumers().items():
+        if its_alias == alias and name not in process_of(relay).consumers.declared:
+            raise ConfigurationError(
+                f"this helper would not run the consumer {name!r}; in Django, call run_consumers() or pass_time() from"
+                " zzol_relay.django.testing, without the relay and without await"
+            )
+
+
+@functools.cache
+def _leftover_keys(pid: int) -> LeftoverKeys:
+    """Return the collection of this process, whose keys are deleted when it exits. A forked process has its own."""
+    from zzol_relay.testing.redis.keys import LeftoverKeys
+
+    def delete() -> None:
+        if os.getpid() == pid:
+            stop_relays()
+            keys.delete()
+
+    keys = LeftoverKeys()
+    # RuntimeError means Python is exiting.
+    with suppress(RuntimeError):
+        call_before_exit(delete)
+    return keys
 
 
 def _may_start(alias: str) -> bool:

@@ -27,10 +27,19 @@ def create_tables(using: str, verbosity: int = 1, stdout: Any = None, **signal: 
     if router.allow_migrate(using, "zzol_relay"):
         applied = upgrade(engine_of(using), config.settings)
         done = f"Applied the revisions {', '.join(applied)}." if applied else "No revisions to apply."
+        _keep_file_complete(connections[using])
     else:
         done = f"Skipped, because a router does not allow the app 'zzol_relay' in the database {using!r}."
     if verbosity >= 1:
         (stdout or sys.stdout).write(f"Tables of zzol_relay:\n  {done}\n")
+
+
+def _keep_file_complete(wrapper: Any) -> None:
+    """Parallel tests copy a SQLite file without its write-ahead log, which the relay has switched on."""
+    if in_tests() and wrapper.vendor == "sqlite" and not wrapper.in_atomic_block:
+        with wrapper.cursor() as cursor:
+            cursor.execute("PRAGMA wal_autocheckpoint = 1")
+            cursor.execute("PRAGMA wal_checkpoint")
 
 
 def flush_statements(alias: str) -> list[str]:

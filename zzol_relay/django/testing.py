@@ -1,4 +1,4 @@
-"""Test helpers for inspecting the events that a Django project records. They don't need Redis."""
+"""Test helpers that inspect a Django project's events, run its consumers and advance time. They don't need Redis."""
 
 from __future__ import annotations
 
@@ -14,12 +14,13 @@ from zzol_relay.base.events.event import Event
 from zzol_relay.django.config import alias_of, configs
 from zzol_relay.django.data import to_json_values
 from zzol_relay.django.events import publish_listeners
+from zzol_relay.django.inline import pass_time, run_consumers
 from zzol_relay.django.private import is_from_test_case
 from zzol_relay.django.relays import get_relay, relay_listeners
 from zzol_relay.django.transactions import commit_in_test
 from zzol_relay.testing.recorded import RecordedEvents, listening
 
-__all__ = ["ProjectEvents", "recorded_events"]
+__all__ = ["ProjectEvents", "pass_time", "recorded_events", "run_consumers"]
 
 
 @contextmanager

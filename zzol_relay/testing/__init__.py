@@ -4,8 +4,8 @@
 (simulated users). The other helpers work without pytest.
 
 To read the code, begin with ``recorded`` and ``publishing``, on which ``consuming``, ``timers`` and ``plugin`` build.
-``players`` serves your application, ``own_relay`` resets its relay, ``clock`` has the test clock, and ``sql``
-contains the queries.
+``players`` serves your application, ``own_relay`` resets its relay, ``clock`` has the test clock, ``redis``
+cleans up Redis, and ``sql`` contains the queries.
 """
 
 from zzol_relay.testing.consuming import run_consumers

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from weakref import WeakKeyDictionary
 
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
@@ -27,6 +28,14 @@ from zzol_relay.testing.publishing import count_unpublished
 _POLL_INTERVAL_SECONDS = 0.005
 _MAX_REPLAYS = 1000
 
+consumer_checks: WeakKeyDictionary[Relay, Callable[[Relay], None]] = WeakKeyDictionary()
+"""For a framework whose consumers the relay doesn't know: a function that raises an error if there are any."""
+
+
+def check_consumers(relay: Relay) -> None:
+    if check := consumer_checks.get(relay):
+        check(relay)
+
 
 async def run_consumers(relay: Relay, *, timeout: Duration = 10.0) -> None:
     """Publish all committed events, and run the relay's consumers until they have nothing left to handle.
@@ -45,6 +54,7 @@ async def run_consumers(relay: Relay, *, timeout: Duration = 10.0) -> None:
 
 
 async def _run_consumers(relay: Relay, timeout: float) -> None:
+    check_consumers(relay)
     process = process_of(relay)
     if not process.consumers.declared:
         raise ConfigurationError("this relay has no consumers; declare them, or import the module that does")

@@ -8,7 +8,6 @@ from sqlalchemy import URL, make_url
 
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
-from zzol_relay.base.batches import batched
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.redis.connections.url import read_url
 from zzol_relay.embedded import DatabaseServer, RedisServer
@@ -16,9 +15,8 @@ from zzol_relay.embedded.process import HOST
 from zzol_relay.embedded.server import started_ports
 from zzol_relay.migrations import migrate
 from zzol_relay.testing.clock import reset_clock
+from zzol_relay.testing.redis.keys import delete_keys
 from zzol_relay.testing.sql import empty_relay_tables
-
-_KEYS_PER_COMMAND = 500
 
 
 def reset_relay(relay: Relay, url_of_fixture: Callable[[str], str]) -> None:
@@ -40,13 +38,7 @@ def reset_relay(relay: Relay, url_of_fixture: Callable[[str], str]) -> None:
     reset_clock(relay)
     migrate(process.database.engine, settings=relay.settings)
     empty_relay_tables(process.database)
-    for client in process.deployment.publisher.servers.all():
-        prefix = "".join(f"\\{char}" for char in relay.settings.key_prefix)
-        for keys in batched(list(client.scan_iter(f"{prefix}:*")), _KEYS_PER_COMMAND):
-            with client.pipeline(transaction=False) as pipeline:
-                for key in keys:
-                    pipeline.delete(key)
-                pipeline.execute()
+    delete_keys(process.deployment.publisher.servers, [relay.settings.key_prefix])
 
 
 def _refuse_other_servers(database: URL, redis_url: str, url_of_fixture: Callable[[str], str]) -> None:

@@ -27,6 +27,7 @@ from zzol_relay.embedded import DatabaseServer, RedisServer, Server
 from zzol_relay.migrations import migrate
 from zzol_relay.testing.clock import reset_clock, running_clock
 from zzol_relay.testing.own_relay import reset_relay
+from zzol_relay.testing.redis.keys import LeftoverKeys
 from zzol_relay.testing.sql import Cleaner
 
 if TYPE_CHECKING:
@@ -130,8 +131,12 @@ def zzol_relay(
     # Tests must not depend on the time of day.
     process_of(relay).declared_schedules.are_enabled = False
     reset_clock(relay)
+    keys = LeftoverKeys()
+    if "key_prefix" not in zzol_settings:
+        keys.add(relay)
     yield relay
     relay.stop()
+    keys.delete()
 
 
 @pytest.fixture

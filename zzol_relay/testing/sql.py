@@ -7,22 +7,26 @@ from __future__ import annotations
 
 import uuid
 import weakref
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 from unittest import mock
 
 from sqlalchemy import Connection, Engine, event, inspect, select, table, text, update
 from sqlalchemy.exc import DBAPIError, OperationalError
 from sqlalchemy.pool import PoolProxiedConnection
 
+from zzol_relay.base.batches import batched
+from zzol_relay.base.database.by_key import MAX_KEYS
 from zzol_relay.base.database.connections.binary_values import bytes_safe
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import error_code, is_lock_timeout
-from zzol_relay.base.database.dialect import from_now, seconds_since, utc_now
+from zzol_relay.base.database.dialect import from_now, seconds_since, unconverted, utc_now
 from zzol_relay.base.database.failed_attempts import is_retrying
+from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.effective_settings.sql import SETTINGS_ROWS
+from zzol_relay.base.events.event import Event
 from zzol_relay.outbox.ordering import OutgoingEvent
 from zzol_relay.outbox.scheduled.scheduled_events import ScheduledEvents
 from zzol_relay.outbox.scheduled.sql.store import scheduled_values
@@ -40,6 +44,15 @@ _NO_DELAY = timedelta(microseconds=2)
 """Anything less counts as no delay, because such a timer is stored as due a microsecond after its creation."""
 
 
+class Queries(Protocol):
+    """The part of ``Database`` that a test can also provide, on its own connection."""
+
+    @property
+    def tables(self) -> Tables: ...
+    def read(self, name: str, statement: Any, /) -> Sequence[Any]: ...
+    def run(self, name: str, work: Callable[[Connection], Any], /) -> Any: ...
+
+
 class Timer(NamedTuple):
     """A pending scheduled event or retry. ``left`` is the time until it is due, and ``delay`` is its total delay."""
 
@@ -47,10 +60,10 @@ class Timer(NamedTuple):
     delay: timedelta
 
 
-def read_timers(database: Database) -> dict[bytes, Timer]:
+def read_timers(database: Queries) -> dict[bytes, Timer]:
     """Return the pending scheduled events by event ID. A row ID wouldn't do, because a name reuses its row."""
     c = database.tables.scheduled.c
-    waiting = select(c.event_id, c.due_at, c.created_at, utc_now()).where(c.due_at.is_not(None))
+    waiting = select(c.event_id, *unconverted(c.due_at, c.created_at), utc_now()).where(c.due_at.is_not(None))
     rows = database.read("testing", waiting)
     return {
         bytes(id_): Timer(left=due - now, delay=timedelta(0) if due - created < _NO_DELAY else due - created)
@@ -80,7 +93,7 @@ def make_timers_due(database: Database, ids: Collection[bytes]) -> None:
     database.run("testing", work)
 
 
-def move_timers(database: Database, left: Mapping[bytes, timedelta]) -> None:
+def move_timers(database: Queries, left: Mapping[bytes, timedelta]) -> None:
     """Reschedule each timer to fire after its remaining time in ``left``."""
     scheduled = database.tables.scheduled
     waiting = update(scheduled).where(scheduled.c.due_at.is_not(None))
@@ -96,6 +109,37 @@ def move_timers(database: Database, left: Mapping[bytes, timedelta]) -> None:
 
 def add_due_timer(database: Database, row: OutgoingEvent) -> None:
     add = database.tables.scheduled.insert().values(due_at=utc_now(), created_at=utc_now(), **scheduled_values(row))
+    database.run("testing", lambda connection: connection.execute(add))
+
+
+def end_timers(database: Queries, ids: Collection[bytes]) -> list[Any]:
+    """Mark the timers as fired. Return the rows of those that were still waiting, in the scheduler's order."""
+    scheduled = database.tables.scheduled
+    c = scheduled.c
+    waiting = (c.event_id.in_(ids), c.due_at.is_not(None))
+    rows = database.read("testing", select(*unconverted(*c)).where(*waiting).order_by(c.id).with_for_update())
+    end = update(scheduled).where(*waiting).values(due_at=None, ended_at=utc_now())
+    database.run("testing", lambda connection: connection.execute(end))
+    return list(rows)
+
+
+def read_outbox(database: Queries, *, after: int) -> Sequence[Any]:
+    outbox = database.tables.outbox
+    return database.read("testing", select(*unconverted(*outbox.c)).where(outbox.c.id > after).order_by(outbox.c.id))
+
+
+def read_handled(database: Queries, event_ids: Sequence[uuid.UUID]) -> set[tuple[str, uuid.UUID]]:
+    """Return the consumer and the event ID of these events' inbox rows."""
+    c = database.tables.inbox.c
+    batches = batched([each.bytes for each in event_ids], MAX_KEYS)
+    queries = (select(c.consumer, c.event_id).where(c.event_id.in_(batch)) for batch in batches)
+    return {(name, uuid.UUID(bytes=bytes(id_))) for query in queries for name, id_ in database.read("testing", query)}
+
+
+def add_to_inbox(database: Queries, consumer: str, event: Event, outcome: str) -> None:
+    assert event.event_id is not None
+    row = {"consumer": consumer, "event_id": event.event_id.bytes, "channel": event.channel, "outcome": outcome}
+    add = database.tables.inbox.insert().values(**row, sequence=event.sequence, processed_at=utc_now())
     database.run("testing", lambda connection: connection.execute(add))
 
 

@@ -23,7 +23,7 @@ from zzol_relay.app.internals import process_of
 from zzol_relay.base.config.parsing.times import Duration, Moment, to_seconds, to_timeout, to_timestamp
 from zzol_relay.testing import sql
 from zzol_relay.testing.clock import clock_of, running_clock
-from zzol_relay.testing.consuming import Progress, tracking_progress
+from zzol_relay.testing.consuming import Progress, check_consumers, tracking_progress
 from zzol_relay.testing.publishing import run_relay_once
 
 K = TypeVar("K", bound=Hashable)
@@ -58,9 +58,11 @@ async def pass_time(relay: Relay, seconds: Duration, *, allow_failures: bool = F
 
     Raises:
         AssertionError: A handler has failed, or a step has timed out.
+        ConfigurationError: The relay belongs to a Django project with consumers. Use ``zzol_relay.django.testing``.
     """
     seconds = to_seconds("seconds", seconds)
     timeout = to_timeout("timeout", timeout)
+    check_consumers(relay)
     process = process_of(relay)
     process.reopen()
     async with AsyncExitStack() as stack:

@@ -72,6 +72,7 @@ class Connector:
         """Connect and log in. Raises ``OSError`` (also on timeout) or ``RedisError``."""
         if reason := self._gate.reason:
             raise RedisConnectionError(reason)
+        self._gate.was_used = True
         async with loop_timeout(self._timeout):
             address = None if self._locate is None else await self._locate()
             # This redis-py connection is never opened. It only provides the parsed URL options.

@@ -101,6 +101,7 @@ def _following(base: Any) -> type:
                     raise RedisConnectionError(reason)
             if socket_of(self) is None:
                 self._watch = FailoverWatch(self._watched_url)
+                gate_of(self._watched_url).was_used = True
             try:
                 super().connect()
             except RedisError:

@@ -13,6 +13,8 @@ import dataclasses
 class Gate:
     reason: str = ""
     """Why the gate is closed, or an empty string if it is open."""
+    was_used: bool = False
+    """Whether a connection was attempted. The test helpers clean up Redis only in that case."""
 
 
 class GatedUrl(str):

@@ -1,0 +1,1 @@
+"""An app with consumers and jobs. Its own tests run in a child process."""

@@ -1,0 +1,65 @@
+"""``run_consumers()`` and ``pass_time()`` in a project's own tests, which are in ``jobs_project/town/tests.py``."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.django.job_setup import require_tasks
+from tests.support.processes import ROOT
+
+pytestmark = [pytest.mark.extended, pytest.mark.slow, pytest.mark.timeout(300)]
+
+DJANGO = ("django test --no-input", r"Ran 25 tests")
+PYTEST = ("pytest -q -p no:cacheprovider -p no:asyncio town/tests.py", r"\b27 passed")
+
+
+@pytest.fixture
+def run(tmp_path, child_env):
+    require_tasks()
+    shutil.copytree(Path(__file__).with_name("jobs_project"), tmp_path, dirs_exist_ok=True)
+
+    def run(*command, **env):
+        env = {**os.environ, **child_env, "PYTHONPATH": str(ROOT), "DJANGO_SETTINGS_MODULE": "town_settings", **env}
+        arguments = [sys.executable, "-W", "error", "-m", *command]
+        done = subprocess.run(
+            arguments, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=280, check=False
+        )
+        return done.returncode, done.stdout + done.stderr
+
+    return run
+
+
+def test_with_pytest_and_no_keys_are_left(run, redis_client):
+    redis_client.set("test-0123456789ab:of-another-run", 1)
+    code, output = run(*PYTEST[0].split())
+    assert code == 0, output
+    assert re.search(PYTEST[1], output)
+    assert redis_client.keys() == ["test-0123456789ab:of-another-run"]
+
+
+@pytest.mark.release
+def test_in_parallel_on_sqlite_and_no_keys_are_left(run, redis_client):
+    code, output = run(*DJANGO[0].split(), "--parallel=2", DATABASE_URL="sqlite:///default.sqlite3")
+    assert code == 0, output
+    assert re.search(DJANGO[1], output)
+    assert redis_client.keys() == []
+
+
+def test_without_redis(run, tmp_path):
+    command = "django test --no-input town.tests.InATransaction"
+    code, output = run(*command.split(), REDIS_URL=f"unix://{tmp_path}/missing.sock")
+    assert code == 0, output
+    assert "Ran 12 tests" in output
+
+
+@pytest.mark.release
+def test_real_events_are_never_handled(run):
+    program = "from zzol_relay.django.testing import run_consumers; run_consumers()"
+    code, output = run("django", "shell", "-c", program)
+    assert code == 1
+    assert "is not a test database" in output

@@ -1,0 +1,1 @@
+"""Redis commands for the test helpers."""
