@@ -81,29 +81,39 @@ def _deliver(outbox: InlineOutbox, consumer: Consumer, event: InboundEvent) -> N
         event = consumer.upcast(event)
     if not consumer.knows(event):
         raise AssertionError(f"{consumer.name!r} waits for a release that knows {event.type!r} v{event.schema_version}")
+    # Once a call has succeeded or given up, only its callback is repeated, so that nothing both pays and refunds.
+    key = consumer.name, event.event_id
+    if key not in outbox.decided:
+        decision = _call(outbox, consumer, event)
+        if decision is None:
+            return
+        outbox.decided[key] = decision
+    outcome, argument = outbox.decided[key]
+    callback = consumer.target.in_transaction if outcome == "applied" else consumer.on_give_up
+    with _settling(outbox, consumer, event, outcome):
+        if callback is not None and outcome != "rejected":
+            wait_for_result(callback(None, event, argument))
+    del outbox.decided[key]
+
+
+def _call(outbox: InlineOutbox, consumer: Consumer, event: InboundEvent) -> tuple[str, Any] | None:
+    """Return the event's outcome and the argument for its callback, or None if a handler has settled it."""
     target = consumer.target
     try:
-        if isinstance(target, Handler):
-            with _settling(outbox, consumer, event, "applied"):
-                wait_for_result(target.function(None, event))
-            return
-        assert isinstance(target, Task)
-        # Leave out the task's ``around``, which would close the test's connection.
-        with _like_a_worker():
-            result = wait_for_result(target.function(event))
+        if isinstance(target, Task):
+            # Leave out the task's ``around``, which would close the test's connection.
+            with _like_a_worker():
+                return "applied", wait_for_result(target.function(event))
+        assert isinstance(target, Handler)
+        with _settling(outbox, consumer, event, "applied"):
+            wait_for_result(target.function(None, event))
     except RejectedError:
-        with _settling(outbox, consumer, event, "rejected"):
-            return
+        return "rejected", None
     except GiveUp as error:
         if consumer.on_give_up is None:
             raise
-        with _settling(outbox, consumer, event, "compensated" if consumer.compensates else "dead"):
-            wait_for_result(consumer.on_give_up(None, event, report_error(error, event.data).text))
-        return
-    # The call has succeeded, so no error of the callback may reject or refund it.
-    with _settling(outbox, consumer, event, "applied"):
-        if target.on_success is not None:
-            wait_for_result(target.on_success(None, event, result))
+        return "compensated" if consumer.compensates else "dead", report_error(error, event.data).text
+    return None
 
 
 @contextmanager

@@ -32,6 +32,8 @@ from zzol_relay.testing.clock import clock_of
 
 _direct_events: WeakKeyDictionary[Clock, list[InboundEvent]] = WeakKeyDictionary()
 """The direct events for consumers. Each test has its own clock for each database, so they end with their test."""
+_decided: WeakKeyDictionary[Clock, dict[tuple[str, uuid.UUID | None], tuple[str, Any]]] = WeakKeyDictionary()
+"""The outcomes whose callbacks haven't committed yet, by consumer and event ID."""
 
 
 def _remember_direct_event(alias: str, event: Event) -> None:
@@ -68,6 +70,7 @@ class InlineOutbox:
         self._process = process_of(get_relay(alias))
         self.tables = self._process.database.tables
         self._clock = clock_of(get_relay(alias))
+        self.decided = _decided.setdefault(self._clock, {})
         self._timers: dict[bytes, datetime] = {}
         schedules = self._process.declared_schedules.schedules
         self._occurrences = [(each.cron.next_after(self._clock.recurred_until), each) for each in schedules]
