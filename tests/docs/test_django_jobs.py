@@ -18,6 +18,7 @@ from job_settings import *
 from tests.django.project.settings import DATABASES, SECRET_KEY
 
 INSTALLED_APPS += ["visits"]
+MAILERS = {"default": {"BACKEND": "django.core.mail.backends.locmem.EmailBackend"}}
 ZZOL_RELAY["streams"] = {"room": {}, "visit": {"groups": True}}
 """
 VISITS = """
