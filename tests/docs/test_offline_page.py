@@ -4,8 +4,10 @@ import asyncio
 import json
 import re
 from contextlib import asynccontextmanager
+from datetime import datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import ANY
 
 import pytest
 from aiohttp import web
@@ -58,11 +60,11 @@ class Device:
 
 @pytest.fixture
 async def push_service(monkeypatch):
-    service = SimpleNamespace(requests=[])
+    service = SimpleNamespace(requests=[], statuses=[])
 
     async def receive(request):
         service.requests.append(await request.json())
-        return web.Response()
+        return web.Response(status=service.statuses.pop(0) if service.statuses else 200, headers={"Retry-After": "600"})
 
     app = web.Application()
     app.router.add_post("/", receive)
@@ -157,6 +159,7 @@ async def test_the_app_is_told_if_notices_are_gone_and_gets_the_rest(game, engin
 
 
 async def test_only_an_unacknowledged_notice_leads_to_a_push_message(game, engine, push_service):
+    game.relay.now()
     async with game.opened("ann") as phone:
         await game.send("ann", "seen")
         await phone.shows("seen")
@@ -167,7 +170,7 @@ async def test_only_an_unacknowledged_notice_leads_to_a_push_message(game, engin
         assert await phone.call("rpc", "seen", [{}]) == "refused Send a list of IDs."
     assert column(engine, "SELECT channel FROM zzol_outbox_scheduled WHERE due_at IS NOT NULL") == ["push:bob"]
     await pass_time(game.relay, "1h", timeout=TIMEOUT)
-    assert push_service.requests == [{"user": "bob", "id": bobs, "text": "outbid"}]
+    assert push_service.requests == [{"user": "bob", "id": bobs, "text": "outbid", "expires_at": ANY}]
     assert column(engine, "SELECT id FROM unseen") == []
 
 
@@ -185,3 +188,19 @@ async def test_an_acknowledgment_after_the_timer_still_prevents_the_push_message
     game.relay.pauses.resume("consumer", "push")
     await until(lambda: column(engine, "SELECT 1 FROM zzol_inbox_event"))
     assert push_service.requests == []
+
+
+@pytest.mark.parametrize(
+    ("statuses", "requests"),
+    [([410], 1), ([404], 1), ([429, 503], 3), ([503] * 9, 6)],
+    ids=["removed", "unknown", "busy", "stale"],
+)
+async def test_a_push_message_is_retried_only_while_that_can_help(game, engine, push_service, statuses, requests):
+    push_service.statuses += statuses
+    due = game.relay.now() + timedelta(seconds=30)
+    await game.send("ann", "your turn")
+    await pass_time(game.relay, "2h", timeout=TIMEOUT)
+    assert len(push_service.requests) == requests
+    expires_at = datetime.fromisoformat(push_service.requests[0]["expires_at"])
+    assert timedelta(hours=1) <= expires_at - due < timedelta(hours=1, seconds=TIMEOUT)
+    assert column(engine, "SELECT id FROM unseen") == []
