@@ -109,7 +109,8 @@ def test_a_worker_prints_errors_as_the_dead_letters_have_them(fail_in_a_worker, 
     assert "KeyError: '<data>'\n\nThe above exception was the direct cause" in log
     assert "  | ValueError: <data>\n  | KeyError: '<data>'" in log
     assert "Order(**event.data)" in log
-    assert sent_to_sentry(tmp_path, "event") == [], "the manual says that Sentry needs its lines"
+    assert len(sent_to_sentry(tmp_path, "event")) == len(KINDS)
+    assert not [each for each in sent_to_sentry(tmp_path) if SECRETS.search(each)]
 
 
 @pytest.mark.release

@@ -6,7 +6,7 @@ import inspect
 import weakref
 from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar, overload
 
 from flask import Flask, current_app, has_app_context
 from flask_sqlalchemy import SQLAlchemy
@@ -91,6 +91,16 @@ class FlaskRelay:
         """
         return self._lifecycle().relay
 
+    @overload
+    def record(
+        self, target: Target, channel: str | Event, type: str = "", data: Any = None, *,
+        at: datetime | timedelta | str | None = None, name: str | None = None, replace: Literal[True] = True,
+    ) -> Event: ...  # fmt: skip
+    @overload
+    def record(
+        self, target: Target, channel: str | Event, type: str = "", data: Any = None, *,
+        at: datetime | timedelta | str | None = None, name: str | None = None, replace: bool,
+    ) -> Event | None: ...  # fmt: skip
     def record(
         self,
         target: Target,
@@ -100,7 +110,8 @@ class FlaskRelay:
         *,
         at: datetime | timedelta | str | None = None,
         name: str | None = None,
-    ) -> Event:
+        replace: bool = True,
+    ) -> Event | None:
         """Record an event, like ``Relay.record``. Flush the session first if the event needs a generated key.
 
         ::
@@ -109,7 +120,7 @@ class FlaskRelay:
             relay.record(db.session, f"room:{room.id}", "created")
             db.session.commit()
         """
-        return self.current.record(target, channel, type, data, at=at, name=name)
+        return self.current.record(target, channel, type, data, at=at, name=name, replace=replace)
 
     def now(self) -> datetime:
         """Return the current time in UTC, or the test clock's time in tests, like ``Relay.now``."""

@@ -2,7 +2,16 @@
 
 import dataclasses
 
-from tests.consumers.contract.kinds import ASYNC_CONSUMER, CONSUMERS, DEF_CONSUMERS, DEF_TASKS, KINDS, WEBHOOK, Kind
+from tests.consumers.contract.kinds import (
+    ASYNC_CONSUMER,
+    CONSUMERS,
+    DEF_CONSUMERS,
+    DEF_TASKS,
+    IN_DJANGO_TESTS,
+    KINDS,
+    WEBHOOK,
+    Kind,
+)
 from tests.consumers.contract.ways import REPLAY, WAYS, Way
 
 
@@ -111,6 +120,20 @@ REPLAY_NEVER_REFUNDS = Difference(
     behavior="A replay runs only the handler.",
     reason="A refund that failed was rolled back.",
     kinds=CONSUMERS,
+)
+FAILURES_REACH_THE_TEST = Difference(
+    rule="A failed event is retried, and finally becomes a dead letter.",
+    who="[Django's `run_consumers()`](django-reference.md#run-consumers-and-jobs)",
+    behavior="The exception reaches the test, and the next call runs the event again.",
+    reason="A test must not miss a failure.",
+    kinds=tuple(IN_DJANGO_TESTS.values()),
+)
+NO_LIMITS = Difference(
+    rule="`concurrency`, `rate` and `timeout` limit the calls.",
+    who="Django's `run_consumers()`",
+    behavior="Calls run one after another, without limits.",
+    reason="They use the test's own thread and connection.",
+    kinds=tuple(IN_DJANGO_TESTS.values()),
 )
 
 DIFFERENCES = [each for each in list(globals().values()) if isinstance(each, Difference)]

@@ -8,6 +8,7 @@ from typing import Any
 
 from anyio.from_thread import start_blocking_portal
 from django.db import connection
+from django.test.utils import setup_test_environment, teardown_test_environment
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import Engine, text
@@ -121,7 +122,7 @@ def _webhook(worker: Worker) -> Iterator[None]:
 
 
 @contextmanager
-def _django(decorator: str, worker: Worker) -> Iterator[None]:
+def _django_project(decorator: str, worker: Worker, **database: Any) -> Iterator[None]:
     def function(event):
         worker.service.call(event.key)
 
@@ -134,14 +135,31 @@ def _django(decorator: str, worker: Worker) -> Iterator[None]:
 
     streams = {"orders": {"groups": True, "shards": worker.stream.shards}}
     setting = worker.settings | {"streams": streams, "worker": False}
-    with using_django({"default": database_entry(worker.engine.url)}, ZZOL_RELAY=setting):
+    with using_django({"default": database_entry(worker.engine.url) | database}, ZZOL_RELAY=setting):
         try:
             worker.declare(getattr(django, decorator), function, adapt)
-            (relay,) = Command().make_relays(["default"], {"names": []})
-            with relay:
-                yield
+            yield
         finally:
             declared.clear()
+
+
+@contextmanager
+def _django(decorator: str, worker: Worker) -> Iterator[None]:
+    with _django_project(decorator, worker):
+        (relay,) = Command().make_relays(["default"], {"names": []})
+        with relay:
+            yield
+
+
+@contextmanager
+def _django_test(decorator: str, worker: Worker) -> Iterator[None]:
+    """No worker runs. The test calls Django's ``run_consumers()``."""
+    with _django_project(decorator, worker, TEST={"NAME": worker.engine.url.database}):
+        setup_test_environment()
+        try:
+            yield
+        finally:
+            teardown_test_environment()
 
 
 @contextmanager
@@ -177,3 +195,8 @@ DEF_TASKS = (TASK, DJANGO_TASK, FLASK_TASK)
 CONSUMERS = (*DEF_CONSUMERS, ASYNC_CONSUMER)
 TASKS = (*DEF_TASKS, ASYNC_TASK)
 KINDS = (*TASKS, *CONSUMERS, WEBHOOK)
+IN_DJANGO_TESTS = {
+    DJANGO_CONSUMER: Kind("django_test_consumer", functools.partial(_django_test, "consumer")),
+    DJANGO_TASK: Kind("django_test_task", functools.partial(_django_test, "task")),
+}
+"""The synchronous test runner for each of Django's kinds. It has no operator, so ``test_test_runner.py`` covers it."""

@@ -36,6 +36,7 @@ from zzol_relay.consumers.failures.refunds import REFUND_FAILED, UnclearRefundEr
 from zzol_relay.consumers.failures.replay_queue import ReplayQueue
 from zzol_relay.consumers.failures.transient_errors import is_unavailable, may_be_free
 from zzol_relay.consumers.handler_calls import OutOfOrderError, PartlyCommittedError
+from zzol_relay.consumers.monitoring.sentry import reporting_dead_letter
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
 from zzol_relay.consumers.sql.dead_letter_queue import Replay
@@ -146,7 +147,8 @@ class FailurePolicy:
             )
             if result.failure_kind is FailureKind.DEAD:
                 self._failures.add(self._consumer.name, cause, dead=1)
-                _log.error("entry is a dead letter", extra={**log_fields, **event}, exc_info=logged)
+                with reporting_dead_letter({**log_fields, **event}, logged):
+                    _log.error("entry is a dead letter", extra={**log_fields, **event}, exc_info=logged)
             elif result.counts["compensated"]:
                 _log.warning("gave up on an entry, and compensated it", extra={**log_fields, **event}, exc_info=logged)
             else:
@@ -249,7 +251,9 @@ class FailurePolicy:
         event = self.recorder.event_fields(received)
         if result.failure_kind is FailureKind.DEAD:
             self._failures.add(self._consumer.name, UNFINISHED, dead=1)
-            _log.error("entry is a dead letter", extra={**log_fields, "error": result.reason, **event})
+            fields = {**log_fields, "error": result.reason, **event}
+            with reporting_dead_letter(fields):
+                _log.error("entry is a dead letter", extra=fields)
         elif result.counts["compensated"]:
             _log.warning("gave up on an entry, and compensated it", extra={**log_fields, **event})
         return result
@@ -397,7 +401,8 @@ class FailurePolicy:
             result.counts["declined"] += 1
             self._failures.add(self._consumer.name, "declined: ", dead=1)
             log_fields = {"consumer": self._consumer.name, **self.recorder.event_fields(batch.entries[0])}
-            _log.warning("an event arrived after later ones of its channel, and is a dead letter", extra=log_fields)
+            with reporting_dead_letter({**log_fields, "error": "the event arrived after later ones of its channel"}):
+                _log.warning("an event arrived after later ones of its channel, and is a dead letter", extra=log_fields)
         return result
 
     async def _dead_letter(self, batch: LaneBatch, text: str) -> LaneResult:
