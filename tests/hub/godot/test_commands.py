@@ -169,3 +169,16 @@ def test_twenty_frames_a_second_in_both_directions(game, start, port):
     assert game.seen("published", "chat:A") == [["", number] for number in range(500)]
     wait_until(lambda: server.run("received") == [*range(100)])
     assert not game.seen("reconnecting")
+
+
+def test_a_full_queue_does_not_fail_a_command_that_was_sent(game, start, port):
+    start()
+    game.connect(port)
+    code = """
+        var chat = relay.subscribe("chat:A")
+        for number in 17:
+            chat.publish(number)
+        return await relay.call_rpc("echo", "sent")
+    """
+    reply = game.run(code)
+    assert (reply["code"], reply["data"]) == (0, "sent")

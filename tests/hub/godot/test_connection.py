@@ -75,7 +75,7 @@ def test_close_codes(game, start, proxy):
     game.wait(lambda: game.codes("closed")[3:], [3500])
     game.expected_errors.append("must start with ws://")
     game.run('relay.url = "https://127.0.0.1"\nrelay.open()')
-    assert "must start with ws://" in game.seen("closed")[-1][1]
+    game.wait(lambda: "must start with ws://" in game.seen("closed")[-1][1])
 
 
 def test_a_ban_from_a_channel_and_from_the_hub(game, start, proxy, engine, producer):
@@ -164,3 +164,57 @@ def test_a_phone_that_slept_does_not_wait_for_a_ping(start_game, start, proxy, r
     (tmp_path / "later").write_text("+1000\n")
     (tmp_path / "later").replace(offset)
     game.wait(lambda: (game.recovered("chat:A"), game.data("chat:A")), ([False, True], [1]))
+
+
+def test_no_token_is_fetched_after_a_handler_removes_the_client_from_the_tree(game, start, port):
+    start()
+    game.run("relay.connected.connect(func(_data): game.root.remove_child(relay), CONNECT_ONE_SHOT)")
+    game.connect(port)
+    assert game.run("return game.token_calls") == 1
+    game.run("game.root.add_child(relay)")
+    game.wait(lambda: len(game.seen("connected")), 2)
+
+
+@pytest.mark.parametrize("callable_", ["fetch", "func(): return fetch()"])
+def test_a_get_token_whose_scene_was_freed_is_reported(game, start, port, callable_):
+    start()
+    reason = "get_token is no longer valid"
+    game.expected_errors.append(reason)
+    code = """
+        var script = GDScript.new()
+        script.source_code = source
+        script.reload()
+        var scene = script.new()
+        relay.get_token = scene.callable()
+        scene.free()
+    """
+    game.run(code, source=f"extends Node\nfunc fetch(): return ''\nfunc callable():\n\treturn {callable_}\n")
+    game.open(port)
+    game.wait(lambda: bool(game.seen("reconnecting") or game.seen("closed")))
+    assert reason in game.seen("reconnecting")[0][1]
+    game.wait(lambda: reason in game.program.errors)
+    game.run("relay.get_token = game.next_token")
+    game.wait(lambda: len(game.seen("connected")), 1)
+
+
+@pytest.mark.parametrize("scheme", ["ws", "https"])
+def test_opening_from_the_closed_handler_backs_off(game, start, port, scheme):
+    start()
+    game.expected_errors.append("must start with ws://")
+    code = """
+        var times = []
+        var reopen = func(_code, _reason):
+            times.append(Time.get_ticks_msec())
+            if times.size() < 4:
+                relay.open()
+        relay.closed.connect(reopen)
+        relay.url = url
+        game.tokens = ["not a token"]
+        relay.open()
+        while times.size() < 4:
+            await game.process_frame
+        return times
+    """
+    times = game.run(code, url=f"{scheme}://127.0.0.1:{port}/")
+    for attempt, (earlier, later) in enumerate(itertools.pairwise(times)):
+        assert later - earlier >= 190 * 2**attempt

@@ -54,8 +54,9 @@ const _STABLE_SECONDS = 8.0
 
 ## Returns a token, and may use [code]await[/code]. The client calls it for every attempt to
 ## connect, and before the token expires. Return an empty string if the request failed, and the
-## client tries again. If the user has logged out, call [method close].
+## client tries again. If the user has logged out, call [method reset].
 ## [br][br]Add the [HTTPRequest] as a child of this node, so that it runs while the game is paused.
+## The callable's object must live as long as this node.
 var get_token: Callable
 ## Data for your backend's [code]connect[/code] endpoint, if you don't use tokens.
 var connect_data: Variant
@@ -83,6 +84,7 @@ func _init() -> void:
 	process_mode = Node.PROCESS_MODE_ALWAYS
 	_attempts.token_fetched.connect(_on_token_fetched)
 	_attempts.token_failed.connect(_on_token_failed)
+	_attempts.start_now()
 	_commands.stalled.connect(_reconnect.bind(0, "the hub didn't reply"))
 
 
@@ -90,6 +92,9 @@ func _process(_delta: float) -> void:
 	if _socket != null:
 		_poll_socket()
 	_commands.expire()
+	# A handler may have removed the client from the tree, for example by changing the scene.
+	if state == State.CLOSED or not is_inside_tree():
+		return
 	_attempts.poll(get_token, timeout)
 	for subscription: RelaySubscription in _subscriptions.values():
 		if state == State.CONNECTED:
@@ -114,22 +119,29 @@ func _notification(what: int) -> void:
 
 
 ## Starts connecting. After [method close], the subscriptions continue where they stopped.
+## If the client has just stopped by itself, it first waits as it does between attempts.
 func open() -> void:
-	if state != State.CLOSED:
-		return
-	state = State.CONNECTING
-	if url.begins_with("ws://") or url.begins_with("wss://"):
-		_attempts.start_now()
-	else:
-		var reason := "RelayClient.url must start with ws:// or wss://"
-		push_error(reason)
-		_stop(0, reason)
+	if state == State.CLOSED:
+		state = State.CONNECTING
 
 
 ## Disconnects until you call [method open] again. Commands in progress fail.
 func close() -> void:
 	if state != State.CLOSED:
 		_stop(0, "closed by the game")
+		# Unless a handler has already reopened it, the next open() needn't wait.
+		if state == State.CLOSED:
+			_attempts.start_now()
+
+
+## Disconnects, ends all subscriptions and forgets all positions. Call it when the user logs out,
+## so that the next user doesn't continue where this one stopped.
+func reset() -> void:
+	var subscriptions := _subscriptions.values()
+	close()
+	_unclaimed.clear()
+	for subscription: RelaySubscription in subscriptions:
+		subscription.unsubscribe()
 
 
 ## Subscribes to [param channel] as soon as the client is connected. Set the subscription's
@@ -197,6 +209,11 @@ func _on_token_fetched(token: String) -> void:
 	if state == State.CONNECTED:
 		_send("refresh", {"token": token}, _on_refresh_reply)
 		return
+	if not url.begins_with("ws://") and not url.begins_with("wss://"):
+		var reason := "RelayClient.url must start with ws:// or wss://"
+		push_error(reason)
+		_stop(0, reason)
+		return
 	_socket = _Socket.new(max_message_size)
 	_unsent_token = token
 	_ping_seconds = 0.0
@@ -241,17 +258,17 @@ func _poll_socket() -> void:
 func _send_connect() -> void:
 	var channels := {}
 	for channel in _unclaimed:
-		channels[channel] = RelaySubscription._recovery_fields(_unclaimed[channel])
+		channels[channel] = _recovery_fields(channel)
 	for channel in _subscriptions:
 		var subscription := _subscriptions[channel]
 		if subscription.server_side or not subscription.position.is_empty():
-			channels[channel] = RelaySubscription._recovery_fields(subscription.position)
+			channels[channel] = _recovery_fields(channel)
 	var fields := {"token": _unsent_token, "name": "godot", "subs": channels}
 	if connect_data != null:
 		fields.data = connect_data
 	_unsent_token = null
 	_silence.start(timeout)
-	_send("connect", fields, _on_connect_reply)
+	_send("connect", fields, _on_connect_reply.bind(channels))
 
 
 func _receive(line: String) -> void:
@@ -260,7 +277,7 @@ func _receive(line: String) -> void:
 		# The line may be any channel's event. Skipping it would hide a gap, and recovery would
 		# bring it back, so start all channels over.
 		for subscription: RelaySubscription in _subscriptions.values():
-			subscription.position = {}
+			subscription._position = {}
 		_unclaimed.clear()
 		_reconnect(0, "Godot can't parse a message from the hub")
 		return
@@ -284,7 +301,7 @@ func _on_push(push: Dictionary) -> void:
 		subscription._on_push(push)
 
 
-func _on_connect_reply(reply: RelayReply) -> void:
+func _on_connect_reply(reply: RelayReply, requested: Dictionary) -> void:
 	if not reply.ok:
 		if reply.temporary:
 			_reconnect(reply.code, reply.message)
@@ -308,9 +325,20 @@ func _on_connect_reply(reply: RelayReply) -> void:
 		if socket == _socket and not results.has(channel):
 			_drop_server_subscription(channel)
 	for channel: String in results:
-		if socket == _socket:
-			var result: Dictionary = results[channel]
+		if socket != _socket:
+			return
+		var result: Dictionary = results[channel]
+		if result.get("recovered", false) and requested.get(channel) != _recovery_fields(channel):
+			# The hub has continued from a position that the game has since dropped or replaced.
+			_reconnect(0, "a position changed while the client was connecting")
+		else:
 			_start_server_subscription(channel, result)
+
+
+func _recovery_fields(channel: String) -> Dictionary:
+	var subscription := get_subscription(channel)
+	var position: Dictionary = subscription.position if subscription else _unclaimed.get(channel, {})
+	return RelaySubscription._recovery_fields(position)
 
 
 # If no refresh succeeds, the hub closes the connection when its token expires.
@@ -391,6 +419,8 @@ func _reconnect(code: int, reason: String) -> void:
 func _stop(code: int, reason: String) -> void:
 	var lost := _disconnect(State.CLOSED)
 	var waiting := _commands.take_waiting()
+	# The attempt only runs if the game calls open().
+	_attempts.retry_later()
 	closed.emit(code, reason)
 	_fail(lost, waiting)
 

@@ -7,8 +7,11 @@ extends RefCounted
 ## order, or reports that it couldn't.
 
 ## Emitted each time the hub accepts the subscription. If [param recovered] is true, the missed
-## events follow. Otherwise, replace your state with [param state], which is the hub's snapshot,
-## or load it from your backend if that is [code]null[/code].
+## events follow. Otherwise, replace your state with [param state], which is the hub's snapshot.
+## [br][br]If the hub has no snapshot, [param state] is [code]null[/code]. Events don't wait for a
+## handler that awaits, so call [method unsubscribe], load the state and its position from your
+## backend, subscribe again, and set [member position]. For a [member server_side] subscription,
+## call [method RelayClient.close], load, set [member position], and call [method RelayClient.open].
 signal subscribed(recovered: bool, state: Variant)
 ## Emitted for each event. Every number in [param data] is a [float]. [param type] is empty for a
 ## message that isn't an event, such as one from [code]hub.send()[/code].
@@ -36,13 +39,17 @@ var server_side := false
 ## The tags of the event that [signal published] is delivering, such as its [code]id[/code].
 var tags := {}
 ## The [code]offset[/code] and [code]epoch[/code] of the last event delivered, or an empty
-## dictionary. To start from a position that your backend returned, set this right after
-## [method RelayClient.subscribe].
+## dictionary. To start from a position that your backend returned, load it first, then call
+## [method RelayClient.subscribe] and set this with no [code]await[/code] in between. Once the
+## request to subscribe has been sent, setting it is an error.
 var position: Dictionary:
 	get:
 		return _position.duplicate()
 	set(value):
-		_position = _checked_position(value)
+		if active or _is_requested:
+			push_error("Ignoring a position that was set after the request to subscribe was sent.")
+		else:
+			_position = _checked_position(value)
 ## Returns a subscription token, if the channel needs one. See [member RelayClient.get_token].
 var get_token: Callable
 ## Data to send with each request to subscribe.
@@ -177,8 +184,8 @@ func _on_push(push: Dictionary) -> void:
 func _start(result: Dictionary) -> void:
 	_stop()
 	var generation := _generation
-	active = true
 	position = {"offset": result.get("offset", 0), "epoch": result.get("epoch", "")}
+	active = true
 	_attempts.reset_backoff()
 	_attempts.refresh_in_time(result)
 	subscribed.emit(result.get("recovered", false), result.get("data"))

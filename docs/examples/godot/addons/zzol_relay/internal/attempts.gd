@@ -51,6 +51,10 @@ func poll(get_token: Callable, timeout: float) -> void:
 		cancel()
 		if get_token.is_null():
 			token_fetched.emit("")
+		elif not get_token.is_valid():
+			var reason := "get_token is no longer valid, probably because its object was freed"
+			push_error(reason)
+			token_failed.emit(reason)
 		else:
 			_fetch_deadline.start(timeout)
 			_fetch(get_token)
@@ -64,9 +68,7 @@ func _schedule(seconds: float) -> void:
 
 func _fetch(get_token: Callable) -> void:
 	var number := _fetch_number
-	var token: Variant = null
-	if get_token.is_valid():
-		token = await get_token.call()
+	var token: Variant = await get_token.call()
 	if number != _fetch_number:
 		return
 	cancel()

@@ -40,7 +40,7 @@ func submit(
 	_timeout = timeout
 	_waiting.append(command)
 	flush()
-	if _waiting.size() > MAX_WAITING:
+	if _waiting.size() > MAX_WAITING and command in _waiting:
 		command.deadline.start(0.0)
 	return command
 
