@@ -313,3 +313,28 @@ async def test_a_running_hub_adopts_the_rule_of_a_hub_that_starts_later(serve, s
     ann = await server.peer("A", user="ann")
     add(redis_client, "A", DEALT)
     await ann.has(FOR_ANN)
+
+
+async def test_an_rpc_reply_is_filtered_only_if_it_has_the_private_object(serve):
+    server = await serve(rules=RULES, rpc=lambda client, method, data: data)
+    for user, view in VIEWS.items():
+        assert await (await server.peer(user=user)).ask("rpc", method="echo", data=DEALT) == {"data": view}
+    ann = await server.peer()
+    for other in ({"hands": 3}, {"hands": [1]}, {"Hands": {"bob": [2]}}, {"game": DEALT}, json.dumps(DEALT), None):
+        assert await ann.ask("rpc", method="echo", data=other) == {"data": other}
+
+
+@pytest.mark.extended
+@pytest.mark.regular
+async def test_a_backends_rpc_reply_is_filtered_with_the_fields_of_all_streams(serve):
+    rules = RULES | {"chat": Rules(per_user="drafts")}
+    async with Site().running() as site:
+        site.answers["rpc"] = {"result": {"data": DEALT | {"drafts": {"ann": "a", "bob": "b"}}}}
+        backend = Backend(secret="s" * 20, rpc=site.url("rpc"), timeout=20)
+        server = await serve(rules=rules, backend=backend, command_timeout=60)
+        assert await (await server.peer()).ask("rpc", method="m") == {"data": FOR_ANN | {"drafts": {"ann": "a"}}}
+
+
+@pytest.mark.parametrize("data", [b"", b"\xff\x00", b'{"hands": {', b"[" * 100_000])
+def test_a_binary_rpc_reply_passes_unchanged(data):
+    assert per_user.view_of_reply(data, ["hands"], "ann") == data

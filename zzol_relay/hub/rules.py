@@ -193,6 +193,11 @@ class Rulebook:
         self.by_stream[stream] = rules
         return True
 
+    def private_fields(self) -> list[str]:
+        """Return the ``per_user`` fields of all streams."""
+        private = [each for each in self.by_stream.values() if each.per_user]
+        return sorted({field for each in private for field in (each.per_user, *other_private_fields(each)) if field})
+
     def channel(self, name: str) -> str:
         """Prefix a bare key with the default stream, if there is one: ``lobby`` becomes ``STREAM:lobby``."""
         if self.default_stream is None or not name or not isinstance(name, str) or ":" in name:

@@ -225,13 +225,16 @@ class Commands:
 
     async def rpc(self, client: Client, request: Request, send_reply: SendReply) -> None:
         if "rpc" in self._backend:
-            send_reply(await self._backend.rpc(client, request))
-            return
-        if self._callbacks.rpc is None:
+            reply = await self._backend.rpc(client, request)
+        elif self._callbacks.rpc is None:
             raise RefusedError("this server has no methods to call", ErrorCode.NOT_AVAILABLE)
-        data = data_of(request, self._limits.max_data, self._rules.binary)
-        result = await result_of(self._callbacks.rpc, client, request.method, data)
-        send_reply({"data": publication_of(result, self._rules.binary).data_for(client.codec.binary)})
+        else:
+            data = data_of(request, self._limits.max_data, self._rules.binary)
+            result = await result_of(self._callbacks.rpc, client, request.method, data)
+            reply = {"data": publication_of(result, self._rules.binary).data_for(client.codec.binary)}
+        if reply and (fields := self._rules.private_fields()):
+            reply = {"data": msgspec.Raw(per_user.view_of_reply(bytes(reply["data"]), fields, client.user))}
+        send_reply(reply)
 
     def send(self, client: Client, request: Request) -> None:
         if self._callbacks.send is None:

@@ -25,7 +25,7 @@ from __future__ import annotations
 import functools
 import itertools
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -139,6 +139,24 @@ def view(data: bytes, field: str | None, user: str, other_fields: Sequence[str] 
     if field is None:
         return data
     return for_user(*for_spectators(withheld(data, other_fields), field), user)
+
+
+def view_of_reply(data: bytes, fields: Iterable[str], user: str) -> bytes:
+    """Filter an ``rpc`` reply for each field that names one of its top-level objects. This never raises.
+
+    A reply belongs to no stream, and may be unrelated to private data. So nothing else is withheld.
+    """
+    try:
+        values = _top_level(data) if _is_object(data) else {}
+    except ValueError:
+        return data
+    try:
+        for field in fields:
+            if field in values and _is_object(bytes(values[field])):
+                data = view(data, field, user)
+    except ValueError:
+        return b"null"
+    return data
 
 
 def withheld(data: bytes, fields: Sequence[str]) -> bytes:
