@@ -14,7 +14,7 @@ from tests.support.site import Site
 from tests.support.timeouts import SHORT
 from tests.support.waiting import until
 from zzol_relay import Event, Stream
-from zzol_relay.hub import Backend, RefusedError, Rules, Snapshot
+from zzol_relay.hub import Backend, Forward, RefusedError, Rules, Snapshot
 
 SUBSCRIBED = "zzol:subscribed"
 RELOAD = "zzol:reload"
@@ -379,3 +379,20 @@ async def test_a_backend_gets_the_cookie_of_its_own_pages_only(serve_http, liste
             headers = {"Cookie": "session=1", "Sec-Fetch-Site": "same-origin", "Sec-Fetch-Mode": "cors"}
             await (await listen(served, token="", headers=headers | {"Accept": accept})).gets(SUBSCRIBED)
             assert site.seen[-1].headers.get("Cookie") == cookie
+
+
+async def test_html_escapes_what_a_client_published_but_not_the_backends_markup(serve_http, listen):
+    def render(entry):
+        return b'"<i>rendered</i>"' if entry.data == b'"render me"' else entry.data
+
+    served = await serve_http(publish=Forward(), render=render)
+    page = await listen(served, format="html")
+    (start,) = await page.take()
+    bob = await served.peer("A", user="bob")
+    for text in ("<b title='a'>\"&\nb", "<" * 9000, "render me"):
+        assert await bob.ask("publish", channel="room:A", data=text) == {}
+    await served.relay.publish("room:A", "said", "<li>ours</li>")
+    shown = ["&lt;b title=&#x27;a&#x27;&gt;&quot;&amp;\nb", "&lt;" * 9000, "<i>rendered</i>", "<li>ours</li>"]
+    assert [each.data for each in await page.take(4)] == shown
+    recovering = await listen(served, format="html", id=start.id)
+    assert [each.data for each in await recovering.take(5)][1:] == shown

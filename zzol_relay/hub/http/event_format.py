@@ -5,6 +5,7 @@ A line break ends an SSE field, so untrusted text must go through ``_one_line``,
 
 from __future__ import annotations
 
+import html
 import random
 import urllib.parse
 from collections.abc import Callable, Iterator
@@ -33,17 +34,20 @@ _UNICODE_BREAKS = {each.encode(): b"\\u%04x" % ord(each) for each in "\x85\u2028
 _MARKUP = {each.encode(): b"\\u%04x" % ord(each) for each in "<>&"}
 
 
-def publication(format: Format, data: Raw, *, channel: str, type: str, event_id: str) -> bytes:
-    head, content, escape = _parts(format, data, channel, type, event_id)
+def publication(format: Format, data: Raw, *, channel: str, type: str, event_id: str, is_text: bool = False) -> bytes:
+    """Format an event. With ``is_text``, the data is a client's string, which must not become HTML."""
+    head, content, escape = _parts(format, data, channel, type, event_id, is_text)
     return b"%b%b\n\n" % (head, escape(content))
 
 
-def publication_in_pieces(format: Format, data: Raw, *, channel: str, type: str, event_id: str) -> Iterator[bytes]:
+def publication_in_pieces(
+    format: Format, data: Raw, *, channel: str, type: str, event_id: str, is_text: bool = False
+) -> Iterator[bytes]:
     """Yield the text of ``publication`` in chunks, without its two final line breaks.
 
     This saves memory, because escaping can make the text six times as large as the data.
     """
-    head, content, escape = _parts(format, data, channel, type, event_id)
+    head, content, escape = _parts(format, data, channel, type, event_id, is_text)
     yield head
     start = 0
     while start < len(content):
@@ -56,7 +60,7 @@ def publication_in_pieces(format: Format, data: Raw, *, channel: str, type: str,
 
 
 def _parts(
-    format: Format, data: Raw, channel: str, type: str, event_id: str
+    format: Format, data: Raw, channel: str, type: str, event_id: str, is_text: bool
 ) -> tuple[bytes, bytes, Callable[[bytes], bytes]]:
     """Return an event's prefix, its content, and the function that escapes the content."""
     if format == "data":
@@ -65,10 +69,10 @@ def _parts(
         full = {"channel": channel, "type": type, "id": event_id, "data": data}
         return b"data: ", msgspec.json.encode(full), _one_line
     head = b"event: %b\ndata: " % _name_of(type)
-    # A JSON string is sent as HTML. Other data stays JSON, with markup escaped because it may contain user input.
+    # The backend's strings are HTML. Other data stays JSON, with markup escaped because it may contain user input.
     with suppress(msgspec.DecodeError):
-        html = msgspec.json.decode(data, type=str).encode()
-        return head, html.replace(b"\r\n", b"\n").replace(b"\r", b"\n"), _html_lines
+        string = msgspec.json.decode(data, type=str).encode()
+        return head, string.replace(b"\r\n", b"\n").replace(b"\r", b"\n"), _text_lines if is_text else _html_lines
     return head, bytes(data), _without_markup
 
 
@@ -122,9 +126,13 @@ def _escaped(json: bytes, escapes: dict[bytes, bytes]) -> bytes:
     return json
 
 
-def _html_lines(html: bytes) -> bytes:
+def _html_lines(markup: bytes) -> bytes:
     """Give each line its own ``data`` field."""
-    return html.replace(b"\n", b"\ndata: ")
+    return markup.replace(b"\n", b"\ndata: ")
+
+
+def _text_lines(text: bytes) -> bytes:
+    return _html_lines(html.escape(text.decode()).encode())
 
 
 def _name_of(type: str) -> bytes:

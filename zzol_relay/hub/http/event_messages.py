@@ -11,6 +11,7 @@ from msgspec import Raw, Struct
 
 from zzol_relay.hub.http import event_format
 from zzol_relay.hub.http.event_address import Format
+from zzol_relay.hub.rooms.publication import FROM_CLIENT_TAG
 from zzol_relay.hub.wire.connection import Frames
 
 _MAX_CACHE_BYTES = 128 * 1024
@@ -23,6 +24,7 @@ _MAX_GROWTH_BYTES = 8 * 1024
 class _Tags(Struct):
     type: str = ""
     id: str = ""
+    from_client: str = msgspec.field(default="", name=FROM_CLIENT_TAG)
 
 
 class _Publication(Struct):
@@ -114,7 +116,12 @@ class LazyEvents(NamedTuple):
         for each in self.publications:
             tags = each.tags
             yield from event_format.publication_in_pieces(
-                self.format, each.data, channel=self.channel, type=tags.type, event_id=tags.id
+                self.format,
+                each.data,
+                channel=self.channel,
+                type=tags.type,
+                event_id=tags.id,
+                is_text=bool(tags.from_client),
             )
             end = b"\n\n"
             yield event_format.with_id(end, b"%b%d:%b" % (before, each.offset, after)) if each.offset else end
@@ -126,7 +133,10 @@ def events_of(format: Format, channel: str, publications: Sequence[_Publication]
     id_count = 0
     last_offset = 0
     for each in publications:
-        text = event_format.publication(format, each.data, channel=channel, type=each.tags.type, event_id=each.tags.id)
+        tags = each.tags
+        text = event_format.publication(
+            format, each.data, channel=channel, type=tags.type, event_id=tags.id, is_text=bool(tags.from_client)
+        )
         text = text.replace(b"%", b"%%")
         # An event without an offset, such as a direct event in a durable stream, doesn't change the client's last ID.
         if each.offset:

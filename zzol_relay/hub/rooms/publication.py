@@ -11,6 +11,7 @@ import msgspec
 import zzol_relay.hub.private_data.per_user as per_user
 from zzol_relay.base.background.user_code import CALLBACK_ERRORS
 from zzol_relay.base.errors import ConfigurationError, RelayError
+from zzol_relay.base.events.data import decode_data
 from zzol_relay.base.events.direct_fields import stored_form
 from zzol_relay.base.log import Once, get_logger
 from zzol_relay.base.redis.entry import (
@@ -37,7 +38,11 @@ _log = get_logger("zzol_relay.hub")
 Render = Callable[[Entry], bytes | None]
 """Returns the JSON to send to an entry's room, or None to hide the entry from clients."""
 
+FROM_CLIENT_TAG = "from_client"
+"""The tag of a string that a client has published. ``format=html`` escapes such a string."""
+
 _MAX_REPORTED = 1000
+_OPENING_BRACE = ord("{")
 _ENVELOPE_BYTES = 160
 """The approximate size of a publication, excluding its data."""
 
@@ -183,6 +188,17 @@ def _is_json(entry: Entry) -> bool:
     return True
 
 
+def _is_clients_string(data: bytes, entry: Entry) -> bool:
+    """Return whether the rendered ``data`` is a string that the entry's sender has published."""
+    if not data.lstrip().startswith(b'"') or entry.sender is None:
+        return False
+    try:
+        # Compare the values, because render may have encoded the same string differently.
+        return bool(decode_data(data) == entry.json())
+    except ValueError:
+        return True
+
+
 class Renderer:
     """Turns entries into publications using ``render``.
 
@@ -295,6 +311,8 @@ class Renderer:
             publication.numbered_direct = not former and not origin_of(entry)
         if exact is not None or self._shows_senders or has_tags_or_bytes(entry):
             self._add_extras(publication, entry, data is entry.data)
+        if line[0] != _OPENING_BRACE and _is_clients_string(line, entry):
+            publication.tags[FROM_CLIENT_TAG] = "true"
         return publication
 
     def _add_extras(self, publication: Publication, entry: Entry, unchanged: bool) -> None:
