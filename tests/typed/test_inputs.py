@@ -1,11 +1,12 @@
 """A hub with ``inputs`` refuses what does not fit, before the callback, the backend or ``Forward``."""
 
 import secrets
+from typing import Annotated
 
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
-from pydantic import BaseModel, Field, field_validator
+from pydantic import AfterValidator, BaseModel, Field, field_validator
 
 from tests.support.hub import TOKENS, serving
 from tests.support.outbox import column
@@ -139,3 +140,16 @@ def test_forward_needs_no_model_where_nobody_publishes_and_comes_after_the_decla
     relay.hub("room", "chat", tokens=None, publish=Forward(), rules={"room": Rules(publish="nobody")})
     with pytest.raises(ConfigurationError, match="before its hub"):
         relay.declare("chat", rolled=Rolled)
+
+
+async def test_a_forwarded_input_that_consumers_would_convert_again_is_refused(plain):
+    class Bid(BaseModel):
+        price: Annotated[int, AfterValidator(lambda euros: euros * 100)]
+
+    plain.declare("room", bid=Bid)
+    async with serving(plain, publish=Forward("bid")) as served:
+        peer = await served.peer("A")
+        error = await peer.ask("publish", channel="room:A", data={"price": 5})
+        assert (error["code"], "Bid.price would change again" in error["message"]) == (107, True)
+        assert await peer.ask("publish", channel="room:A", data={"price": 0}) == {}
+        await peer.has({"price": 0})

@@ -18,7 +18,7 @@ from zzol_relay.typed.data_type import DataType
 from zzol_relay.typed.model_rules import check_aliases, check_fields
 from zzol_relay.typed.partial_updates import read_forwarded
 from zzol_relay.typed.private_names import check_private_field
-from zzol_relay.typed.writing import write
+from zzol_relay.typed.writing import checked_input, write
 
 _BUILTIN_TYPES = ("join", "leave")
 """Built-in event types that hubs emit for ``Rules.record_joins``. Consumers can use them with no declaration or hub."""
@@ -104,7 +104,10 @@ class EventTypes:
         _add_once(self.inputs.setdefault(stream, []), data_type)
         read = data_type.read_input
         is_partial = forward_type is not None and data_type.shapes.root.has_partial_update
-        return functools.partial(read_forwarded, data_type) if is_partial else read
+        if is_partial:
+            read = functools.partial(read_forwarded, data_type)
+        declared = self.events.get(stream, {}).get(forward_type or "")
+        return read if declared is None else functools.partial(checked_input, declared, read)
 
     def _forwarded_input(self, stream: str, input_type: DataType | None, event_type: str) -> DataType | None:
         """Return the type to validate forwarded inputs against.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import sys
 import traceback
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -42,6 +43,16 @@ def write(data_type: DataType, data: object) -> bytes:
         refusal = unencodable(f"does not fit {data_type.name}: {_cause(error)}")
     # Raise outside the except block to avoid chaining the original exception, which may contain values.
     raise refusal
+
+
+def checked_input(declared: DataType, read: Callable[[bytes], Any], text: bytes) -> EncodedData:
+    """Parse an input that the hub forwards as a ``declared`` event, and check it like any other event of that type."""
+    result = read(text)
+    is_partial = type(result) is EncodedData
+    # The client gets the text of an InvalidEventError. Unlike write(), don't turn other exceptions into one, because it
+    # would name the application's files.
+    whole = _write(declared, result.made_of if is_partial else result)
+    return result if is_partial else EncodedData(whole, result)
 
 
 def _write(data_type: DataType, data: Any) -> bytes:
