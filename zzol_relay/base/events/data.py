@@ -24,6 +24,8 @@ from typing import Any
 
 import msgspec
 import orjson
+from sqlalchemy.exc import DBAPIError, SQLAlchemyError
+from sqlalchemy.orm import InstanceState
 
 from zzol_relay.base.errors import InvalidEventError, PayloadTooLargeError
 from zzol_relay.base.events.pydantic_models import (
@@ -248,7 +250,23 @@ def _public_fields(dataclass: Any) -> object:
     if is_pydantic_dataclass(dataclass):
         return dump_dataclass(dataclass)
     names = getattr(dataclass, "__dict__", None) or [field.name for field in dataclasses.fields(dataclass)]
-    return {name: getattr(dataclass, name) for name in names if not name.startswith("_")}
+    fields = {name: getattr(dataclass, name) for name in names if not name.startswith("_")}
+    state = getattr(dataclass, "_sa_instance_state", None)
+    return fields | _unloaded_columns(dataclass, state) if state and state.has_identity else fields
+
+
+def _unloaded_columns(row: object, state: InstanceState[Any]) -> dict[str, object]:
+    """Load the columns that a SQLAlchemy row's ``__dict__`` lacks after a flush or a commit."""
+    # A column that the mapping or the query defers may be secret. The query's are in ``callables``.
+    columns = [each.key for each in state.mapper.column_attrs if not each.deferred and each.key not in state.callables]
+    names = [name for name in columns if name not in vars(row) and not name.startswith("_")]
+    try:
+        return {name: getattr(row, name) for name in names}
+    except DBAPIError:
+        raise
+    except SQLAlchemyError:
+        what = f"{type(row).__name__} has no value for {', '.join(names)}"
+        raise unencodable(f"{what}; after a commit or a flush, call session.refresh() on it first") from None
 
 
 def _encode_converted(data: object, error: BaseException) -> bytes:
@@ -261,7 +279,8 @@ def _encode_converted(data: object, error: BaseException) -> bytes:
             return orjson.dumps(_converted(data), _encode_other, _OPTIONS)
         except (orjson.JSONEncodeError, RecursionError) as second:
             error = second
-    if isinstance(error.__cause__, InvalidEventError):
+    # Loading a row's columns can fail with a deadlock, and the caller must know that its transaction has ended.
+    if isinstance(error.__cause__, InvalidEventError | DBAPIError):
         raise error.__cause__ from None
     if "Recursion limit" in str(error) or isinstance(error, RecursionError):
         reason = f"not JSON: {error}. {_CYCLE_ADVICE}"
@@ -328,5 +347,6 @@ def _has_non_finite(value: object) -> bool:
                 return True
         return False
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return any(_has_non_finite(getattr(value, field.name)) for field in dataclasses.fields(value))
+        # Look only at what is sent, because reading a row's other attributes would load them.
+        return _has_non_finite(_public_fields(value))
     return False
