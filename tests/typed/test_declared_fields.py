@@ -338,6 +338,32 @@ def test_a_default_that_the_application_would_change_is_refused(kind):
         sent(model, model())
 
 
+@pytest.mark.parametrize(
+    ("annotation", "validator", "default"),
+    [
+        (list[str] | None, lambda tags: tags or [], Field(None)),
+        (str, str.lower, Field("EN")),
+        (str, str.lower, Field(default_factory=lambda: "EN")),
+        (str | None, lambda text: text or None, Field("")),
+        (str | int, int, Field("5")),
+    ],
+)
+def test_an_unvalidated_default_is_no_reason_to_refuse(annotation, validator, default):
+    model = create_model("Shown", id=int, value=(Annotated[annotation, AfterValidator(validator)], default))
+    outer = create_model("Outer", items=list[model])
+    expected = {"id": 1, "value": model(id=1).value}
+    for data in (model(id=1), {"id": 1}):
+        assert sent(model, data) == expected
+        assert sent(outer, {"items": [data]}) == {"items": [expected]}
+
+
+def test_the_refusal_names_the_settings_that_change_a_validators_result():
+    cut = Annotated[str, AfterValidator(lambda text: text[:2])]
+    model = create_model("Shown", __config__={"str_strip_whitespace": True}, preview=cut)
+    with pytest.raises(InvalidEventError, match=r"Shown\.preview would change again.*str_strip_whitespace"):
+        sent(model, {"preview": "a b"})
+
+
 def test_sets_computed_fields_and_unvalidated_defaults_are_no_change():
     clock = iter(range(1000))
 

@@ -1,7 +1,8 @@
 """A handler gets the values and the classes that were committed, apart from masks. Otherwise the event is refused.
 
-Each seed generates nested models and their data, as an instance, a dict, JSON text, a row and an unflushed ORM row. The
-handler's object, and whether the event must be refused, are worked out alongside, without Pydantic.
+Each seed generates nested models and their data, as an instance, a dict, JSON text, a row, an unflushed ORM row, an
+expired dataclass row and a forwarded input. The handler's object, and whether the event must be refused, are worked out
+alongside, without Pydantic.
 """
 
 import functools
@@ -17,13 +18,14 @@ from typing import Annotated, Any, Literal, NamedTuple
 import orjson
 import pytest
 from pydantic import AfterValidator, BaseModel, Field, PlainSerializer, SecretStr, create_model
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, Session, mapped_column
 
 from zzol_relay import InboundEvent, InvalidEventError
 from zzol_relay.testing import run_consumers
+from zzol_relay.typed.declarations import EventTypes
 
 SEEDS = 80
-FORMS = ["instance", "dict", "json", "row", "table"]
+FORMS = ["instance", "dict", "json", "row", "table", "dataclass"]
 
 
 class Base(DeclarativeBase):
@@ -35,6 +37,15 @@ class Stored(Base):
     id: Mapped[int] = mapped_column(primary_key=True)
 
 
+class Expired(MappedAsDataclass, Base):
+    """Its only column that the models have is ``id``, which the flush expires."""
+
+    __tablename__ = "expired"
+    key: Mapped[int] = mapped_column(primary_key=True, init=False)
+    id: Mapped[int] = mapped_column(init=False, server_default="7")
+    __mapper_args__ = types.MappingProxyType({"eager_defaults": False})
+
+
 class Leaf(NamedTuple):
     annotation: Any
     value: Any
@@ -42,6 +53,8 @@ class Leaf(NamedTuple):
     received: Any
     default: Any
     refused_as: tuple[str, ...] = ()
+    validated_default: Any = None
+    """What the validator makes of the default, if it changes it. It only gets a default that was sent."""
 
 
 def exact(annotation, value, as_json, default):
@@ -71,9 +84,11 @@ SOUND = [
     exact(Annotated[list[int], AfterValidator(shuffled)], [1, 2], [1, 2], []),
     Leaf(Annotated[str, AfterValidator(lambda text: text and "***")], "secret", "secret", "***", ""),
     Leaf(Annotated[str, PlainSerializer(lambda text: text and "###")], "secret", "secret", "###", ""),
+    Leaf(Annotated[list[str] | None, AfterValidator(lambda tags: tags or [])], ["a"], ["a"], ["a"], None, (), []),
+    Leaf(Annotated[str, AfterValidator(str.lower)], "DE", "DE", "de", "EN", (), "en"),
     Leaf(SecretStr | None, SecretStr("secret"), "secret", SecretStr("**********"), None),
 ]
-AS_OBJECTS = ("instance", "dict", "row", "table")
+AS_OBJECTS = ("instance", "dict", "row", "table", "dataclass")
 UNSOUND = [
     Leaf(Annotated[int, AfterValidator(lambda euros: euros * 100)], 5, 5, None, 0, tuple(FORMS)),
     Leaf(Annotated[int, PlainSerializer(lambda cents: cents // 100)], 50_000, 50_000, None, 0, tuple(FORMS)),
@@ -143,7 +158,11 @@ class Tree:
         given, expected, is_refused = {}, {}, False
         for name, field in self.fields.items():
             if name in self.optional and self.chance.random() < 0.4:
-                expected[name] = described(field.default if isinstance(field, Leaf) else None)
+                default = field.default if isinstance(field, Leaf) else None
+                is_sent = is_whole or not self.is_change
+                if is_sent and isinstance(field, Leaf) and field.validated_default is not None:
+                    default = field.validated_default
+                expected[name] = described(default)
                 continue
             made = self.make_field(field, form, is_whole)
             given[name], expected[name] = made.data, made.expected
@@ -156,8 +175,8 @@ class Tree:
             is_refused |= self.twin is not None
         elif form == "row":
             data = types.SimpleNamespace(**given)
-        elif form == "table":
-            data = Stored()
+        elif form in ("table", "dataclass"):
+            data = Stored() if form == "table" else Expired()
             vars(data).update(given)
         return Made(data, (self.model, expected, present), is_refused)
 
@@ -189,7 +208,7 @@ async def test_a_handler_gets_what_was_committed(plain, sqlite_engine):
                 channel = f"room:{name}-{form}"
                 made = tree.make(form)
                 data = orjson.Fragment(json.dumps(made.data)) if form == "json" else made.data
-                if form == "table":
+                if form in ("table", "dataclass"):
                     session.add(data)
                 if made.is_refused:
                     with pytest.raises(InvalidEventError, match=r"would change again|would read it as"):
@@ -197,7 +216,7 @@ async def test_a_handler_gets_what_was_committed(plain, sqlite_engine):
                     refused.append(channel)
                     continue
                 plain.record(session, channel, name, data)
-                if form == "table":
+                if form in ("table", "dataclass"):
                     session.flush()
                     made.expected[1]["id"] = described(data.id)
                 expected[channel] = made.expected
@@ -205,3 +224,21 @@ async def test_a_handler_gets_what_was_committed(plain, sqlite_engine):
     for channel, each in expected.items():
         assert received[channel] == each, channel
     assert SEEDS / 4 < len(refused) < len(expected) / 2
+
+
+def test_a_forwarded_input_is_checked_like_a_recorded_event():
+    refused = 0
+    for seed in range(SEEDS):
+        tree = Tree(random.Random(seed))
+        declared = EventTypes()
+        declared.declare("room", {"sent": tree.model})
+        forward = declared.input_reader("room", None, "sent")
+        made = tree.make("json")
+        text = json.dumps(made.data).encode()
+        if made.is_refused:
+            with pytest.raises(InvalidEventError, match="would change again"):
+                forward(text)
+            refused += 1
+        else:
+            assert described(tree.model.model_validate_json(forward(text).text)) == made.expected, seed
+    assert 0 < refused < SEEDS / 2

@@ -13,9 +13,9 @@ from decimal import Decimal
 from enum import Enum
 from typing import Any, NamedTuple
 
-from zzol_relay.base.events.pydantic_models import COLLECTIONS
+from zzol_relay.base.events.pydantic_models import COLLECTIONS, is_model
 from zzol_relay.typed.row_masks import class_rules, own_record
-from zzol_relay.typed.shapes import Record, Shape
+from zzol_relay.typed.shapes import Shape
 
 _KEY_OF = "a key of "
 
@@ -27,14 +27,17 @@ class Dump(NamedTuple):
     source: Any
 
 
-def changed_field(first: Dump, second: Dump, where: str) -> str | None:
-    """Return the name of a field whose value differs, ignoring computed fields and the order of lists and sets."""
+def changed_field(first: Dump, second: Dump, where: str, *, skip_defaults: bool = False) -> str | None:
+    """Return the name of a field whose value differs, ignoring computed fields and the order of lists and sets.
+
+    With ``skip_defaults``, also ignore the fields that have their default in ``first``.
+    """
     if first.json == second.json:
         return None
     record = own_record(first.source.__class__)
     if record is not None and record.is_root:
         first, second = (Dump(each.json, getattr(each.source, "root", None)) for each in (first, second))
-        return changed_field(first, second, where)
+        return changed_field(first, second, where, skip_defaults=skip_defaults)
     # Prefer to compare the parts, because a model's own __eq__ may compare only its ID.
     has_parts = not class_rules(record) if record else isinstance(first.source, list | tuple | Mapping)
     if not has_parts and first.source is not None and first.source == second.source:
@@ -48,21 +51,16 @@ def changed_field(first: Dump, second: Dump, where: str) -> str | None:
     if record is None and firsts.keys() != seconds.keys():
         return where
     names = {key: f"{record.cls.__name__}.{name}" for name, key in record.sent.items()} if record else {}
-    ignored = record.computed_keys | _converted_defaults(record, firsts, seconds) if record else ()
+    ignored = set(record.computed_keys) if record else set()
+    if record and skip_defaults:
+        ignored |= {key for name, key in record.sent.items() if record.holds_default(first.source, name)}
     # A field that exclude_if has left out is read as its default, as an excluded field is.
     keys = [key for key in firsts if key not in ignored]
-    changes = (changed_field(firsts[key], seconds.get(key, Dump(None, None)), names.get(key, where)) for key in keys)
-    return next(filter(None, changes), None)
-
-
-def _converted_defaults(record: Record, firsts: dict[Any, Dump], seconds: dict[Any, Dump]) -> set[str]:
-    """Pydantic doesn't validate a default, so one such as ``rate: Decimal = 0.1`` gets its type only when read."""
-    return {
-        key
-        for key, default in record.plain_defaults.items()
-        if key in firsts and key in seconds
-        if firsts[key].source is default and type(seconds[key].source) is not type(default)
-    }
+    for key in keys:
+        other = seconds.get(key, Dump(None, None))
+        if field := changed_field(firsts[key], other, names.get(key, where), skip_defaults=skip_defaults):
+            return field
+    return None
 
 
 def _parts(dump: Dump) -> dict[Any, Dump]:
@@ -92,6 +90,9 @@ def _members(shape: Shape, value: Any, where: str, *, is_masked: bool = False) -
     if record := shape.record_of(value):
         yield where, record.cls
         for name in record.sent:
+            if name in record.validated and is_model(value) and name not in value.model_fields_set:
+                # The validator hasn't seen this default, and may convert it. A consumer's copy has the field set.
+                continue
             inner = getattr(value, name, None)
             # Pydantic doesn't apply use_enum_values to a default.
             if isinstance(inner, Enum) and getattr(record.cls, "model_config", {}).get("use_enum_values"):

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property
 from typing import Any
 
-from zzol_relay.base.events.pydantic_models import is_model_class
+from zzol_relay.base.events.pydantic_models import is_model, is_model_class
 from zzol_relay.typed.core_schema import (
     CLASS_KINDS,
     SCALAR_KINDS,
@@ -83,13 +83,19 @@ class Record:
         return {name for name in self.sent if any(map(has_custom_serializer, self.nodes_of(name)))}
 
     @cached_property
-    def plain_defaults(self) -> dict[str, Any]:
-        """The constant defaults of the fields that only Pydantic reads and writes, by their keys in JSON."""
-        if self.reads_raw_input:
-            return {}
-        names = [name for name in self.sent if not any(map(_runs_validator, self.nodes_of(name)))]
-        schemas = {self.sent[name]: self.fields[name]["schema"] for name in names if name not in self.serialized}
-        return {key: schema["default"] for key, schema in schemas.items() if "default" in schema}
+    def validated(self) -> set[str]:
+        """The fields that have validator functions."""
+        return {name for name in self.sent if any(map(_runs_validator, self.nodes_of(name)))}
+
+    def holds_default(self, instance: Any, name: str) -> bool:
+        """Return whether a field still has its default. Pydantic validates that only when a consumer reads it."""
+        schema = self.fields[name]["schema"]
+        value = getattr(instance, name, None)
+        is_unset = is_model(instance) and name not in instance.model_fields_set
+        if "default" not in schema:
+            return is_unset
+        # Pydantic copies a mutable default, and a dataclass doesn't know which of its fields were set.
+        return value is schema["default"] or ((is_unset or not is_model(instance)) and bool(value == schema["default"]))
 
     @cached_property
     def omissible(self) -> dict[str, Any]:

@@ -104,21 +104,36 @@ def _dump(data_type: DataType, value: Any, mode: Any) -> Any:
 
 def _check_read_back(data_type: DataType, conversion: Conversion, first: Dump, text: bytes) -> None:
     root = data_type.shapes.root
-    try:
-        read = data_type.read(text)
-    except InvalidEventError as error:
-        raise unencodable(f"consumers couldn't read what the model writes, which {error.reason}") from None
+    read = _read_as_consumer(data_type, text)
     if root.has_ambiguous_union and (change := changed_class(root, first.source, read)):
         raise unencodable(f"{change}; give each model in the union a Literal field, or use only one of the types")
     if _dump(data_type, read, "json") == first.json:
         return
-    # A validator may have built a subclass.
-    again = conversion.narrowed(root, read)
-    if field := changed_field(first, Dump(_dump(data_type, again, "json"), again), data_type.name):
+    second = _dump_again(data_type, conversion, read)
+    field = changed_field(first, second, data_type.name, skip_defaults=True)
+    if field is None and changed_field(first, second, data_type.name):
+        # Only defaults have changed, in their first validation. Like any other value, they must survive a second one.
+        read = _read_as_consumer(data_type, encode_data(second.json, sys.maxsize))
+        field = changed_field(second, _dump_again(data_type, conversion, read), data_type.name)
+    if field:
         raise unencodable(
-            f"{field} would change again when a consumer reads the event; make its validators and serializers"
-            " leave their own result unchanged, or compute the value before you pass it"
+            f"{field} would change again when a consumer reads the event. Its validators, serializers and settings"
+            " such as str_strip_whitespace must together leave their result unchanged, and a value that you assign"
+            " must be valid already"
         )
+
+
+def _read_as_consumer(data_type: DataType, text: bytes) -> Any:
+    try:
+        return data_type.read(text)
+    except InvalidEventError as error:
+        raise unencodable(f"consumers couldn't read what the model writes, which {error.reason}") from None
+
+
+def _dump_again(data_type: DataType, conversion: Conversion, read: Any) -> Dump:
+    # A validator may have built a subclass.
+    again = conversion.narrowed(data_type.shapes.root, read)
+    return Dump(_dump(data_type, again, "json"), again)
 
 
 def _cause(error: BaseException) -> str:
