@@ -9,6 +9,7 @@ from freezegun import freeze_time
 from sqlalchemy import select
 
 from tests.support.databases import ON_ONE_DATABASE
+from tests.support.hub import serving
 from tests.support.waiting import until
 from zzol_relay import Event, InvalidEventError, Stream
 from zzol_relay.app.internals import process_of
@@ -91,12 +92,44 @@ async def test_a_timer_that_renews_itself_from_its_own_time_does_not_drift(relay
 
 async def test_events_follow_the_clock_only_from_the_first_call_until_the_reset(relay, record):
     await pass_time(relay, "1d", timeout=TIMEOUT)
-    assert record("before").occurred_at <= datetime.now(UTC)
     assert relay.now() == START + 24 * HOUR
     for event in (record("after"), record("timer", at="1s"), relay.publish_soon("room:A", "direct")):
         assert 24 * HOUR < event.occurred_at - START < 25 * HOUR
     reset_clock(relay)
     assert record("reset").occurred_at <= datetime.now(UTC)
+
+
+@pytest.mark.parametrize("has_fixtures", [True, False])
+async def test_the_first_call_continues_from_the_time_of_earlier_events(plain_relay, record, has_fixtures):
+    relay, ages = plain_relay, []
+    if has_fixtures:
+        reset_clock(relay)
+
+    @relay.consumer("rounds", stream="room")
+    def next_round(session, event):
+        ages.append(relay.now() - event.occurred_at)
+        relay.record(session, "room:A", "ended", at=event.occurred_at + 10 * MINUTE)
+
+    record("ended", at="10m")
+    await pass_time(relay, "35m", timeout=TIMEOUT)
+    assert [abs(age) < MINUTE for age in ages] == [True] * 3
+
+
+def test_an_earlier_event_is_new_unless_the_test_has_set_the_time(relay, record):
+    event = record("before")
+    assert timedelta(0) <= relay.now() - event.occurred_at < MINUTE
+    reset_clock(relay)
+    record("before")
+    set_time(relay, START + HOUR)
+    assert relay.now() == START + HOUR
+
+
+async def test_recurring_events_keep_their_calendar_after_an_earlier_event(relay, record):
+    relay.recurring("room:day", "midnight", cron="0 0 * * *")
+    record("before")
+    await pass_time(relay, "12h", timeout=TIMEOUT)
+    assert relay.now() == START + 12 * HOUR
+    assert sorted(types(relay)) == ["before", "midnight"]
 
 
 async def test_the_clock_and_its_timers_keep_running_between_calls(relay, record):
@@ -170,6 +203,21 @@ def test_the_end_of_a_block_becomes_a_delay(relay, engine):
         eve, max_ = sorted(connection.scalars(select(block.c.ends_at)))
     assert abs(eve.replace(tzinfo=UTC) - datetime.now(UTC) - HOUR) < MINUTE
     assert max_.year == 9999
+
+
+async def test_a_hubs_block_and_expiries_follow_the_clock(relay, engine):
+    async with serving(relay) as served:
+        await served.peer()
+        await served.hub.subscribe("room:A", "ann", until=relay.now() + HOUR)
+        await served.hub.refresh("ann", until=relay.now() + HOUR)
+        await served.hub.block("eve", until=relay.now() + HOUR)
+        await until(lambda: served.hub.members("room:A"))
+        (member,) = served.hub.members("room:A")
+        await until(lambda: abs(member.client.grant.expires - time.time() - 3600) < 60)
+        assert abs(member.grant.expires - time.time() - 3600) < 60
+    with engine.connect() as connection:
+        ends = connection.scalar(select(process_of(relay).database.tables.block.c.ends_at))
+    assert abs(ends.replace(tzinfo=UTC) - datetime.now(UTC) - HOUR) < MINUTE
 
 
 async def test_a_refused_repeat_does_not_move_its_timer(relay, engine):

@@ -282,6 +282,7 @@ class RealTime(Part):
         per_user = {feed.stream: private.get(feed.stream, "") for feed in feeds}
         context = hubs.HubContext(
             relay_name=self._relay_name,
+            clock=self._clock,
             observe=self._observe,
             supervisor=self._supervisor,
             forward=forward,

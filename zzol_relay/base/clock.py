@@ -9,9 +9,13 @@ from datetime import UTC, datetime, timedelta
 class Clock:
     """The real time. In tests, ``zzol_relay.testing`` replaces this clock with one that can be advanced."""
 
+    is_simulated = False
+
     def __init__(self) -> None:
         self.was_read = False
         """Whether the application has called ``now()``. Only then do its times come from this clock."""
+        self.has_dated_events = False
+        """Whether an event has been given the real time."""
 
     @property
     def is_real(self) -> bool:
@@ -24,6 +28,7 @@ class Clock:
 
     def application_time(self) -> datetime:
         """Return the time as the application sees it, without counting as a call of ``now()``."""
+        self.has_dated_events = True
         return datetime.now(UTC)
 
     def for_database(self, at: datetime | timedelta, now: datetime) -> datetime | timedelta:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection
 from typing import Protocol
 
 from zzol_relay.base.background.supervisor import Supervisor
+from zzol_relay.base.clock import Clock
 from zzol_relay.base.telemetry import Observer
 from zzol_relay.hub.commands.forwarding import PublishJson
 from zzol_relay.hub.presence.visits import Visits
@@ -39,6 +40,7 @@ class HubContext:
 
     relay_name: Callable[[], str]
     """Returns the relay's name, which changes in a forked process."""
+    clock: Callable[[], Clock]
     observe: Observer
     supervisor: Supervisor
     forward: PublishJson

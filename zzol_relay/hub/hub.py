@@ -24,7 +24,7 @@ from zzol_relay.base.background.loop_origin import LoopOrigin
 from zzol_relay.base.background.loops import LoopHealth, repeat
 from zzol_relay.base.background.stopping import shield_from_cancel_scopes
 from zzol_relay.base.background.tasks import end_tasks
-from zzol_relay.base.config.parsing.times import Duration, Moment, to_seconds, to_timeout, to_timestamp
+from zzol_relay.base.config.parsing.times import Duration, Moment, to_seconds, to_timeout
 from zzol_relay.base.database.connections.errors import outage_text
 from zzol_relay.base.deployment.sql.heartbeat import Suspicion
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError, ConfigurationError
@@ -35,7 +35,7 @@ from zzol_relay.hub.auth.jwks import KeysUnavailableError
 from zzol_relay.hub.auth.tokens import ClientAuthenticator
 from zzol_relay.hub.backend.backend import Backend, headers_to_forward
 from zzol_relay.hub.backend.calls import BackendCalls
-from zzol_relay.hub.blocks.change import User
+from zzol_relay.hub.blocks.change import User, checked_end, real_end
 from zzol_relay.hub.blocks.enforced import EnforcedBlocks
 from zzol_relay.hub.callbacks import Callbacks
 from zzol_relay.hub.clients.client import Client, Identify, Member
@@ -132,6 +132,7 @@ class Hub:
         self.streams = tuple(feed.stream for feed in feeds)
         self.draining = False
         self._lifecycle = context.lifecycle
+        self._clock = context.clock
         self._private_fields = context.private_fields
         self._origins = checked_origins(origins)
         self._warnings = RefusalWarnings()
@@ -819,7 +820,7 @@ class Hub:
             return now["offset"], now["epoch"]
 
         from_start = bool(since and since[0] == 0 and not since[1])
-        options = Options(info, data, _unix_time(until) or 0.0, from_start=from_start)
+        options = Options(info, data, self._expiry(until), from_start=from_start)
         await self._directives.subscribe(channel, user, client, options, position)
 
     async def unsubscribe(self, channel: str, user: User | None = None, client: str | None = None) -> None:
@@ -867,7 +868,7 @@ class Hub:
             BrokerUnavailableError: Redis is unavailable, or a hub did not confirm within ``kick_wait`` plus a second.
             SQLAlchemyError: The database is unavailable.
         """
-        await self._directives.block(user, channel, until)
+        await self._directives.block(user, channel, checked_end(until, self._clock()))
 
     async def unblock(self, user: User, channel: str | None = None) -> None:
         """Lift a block, in the database and in Redis.
@@ -898,14 +899,13 @@ class Hub:
             ValueError: Neither a user nor a client was given, or ``until`` is not in the future.
             BrokerError: Redis is unavailable.
         """
-        await self._directives.refresh(user, client, _unix_time(until) or 0.0)
+        await self._directives.refresh(user, client, self._expiry(until))
+
+    def _expiry(self, until: Moment | None) -> float:
+        return 0.0 if until is None else real_end(until, self._clock())
 
 
 # These are functions rather than methods of Hub to keep them out of the public API.
-
-
-def _unix_time(until: Moment | None) -> float | None:
-    return None if until is None else to_timestamp("until", until)
 
 
 def is_overloaded(hub: Hub) -> bool:

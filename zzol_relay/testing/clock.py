@@ -33,18 +33,24 @@ class SimulatedClock(Clock):
     """The clock that ``pass_time`` advances.
 
     Until the application calls ``now()``, its times come from ``datetime.now()``. This clock then stands still between
-    calls of ``pass_time``, and only recurring events are dated by it.
+    calls of ``pass_time``, and only recurring events are dated by it. Once other events have the real time, it
+    continues from there, unless the test depends on its calendar.
     """
+
+    is_simulated = True
 
     def __init__(self, start: datetime = START) -> None:
         super().__init__()
         self._reading = _Reading(start, None)
         self._is_held = False
+        self.keeps_calendar = False
+        """Whether the test has set the time, or has let time pass for recurring events."""
         self.recurred_until = start
         """Recurring events have occurred up to this time."""
         self.due_times: dict[bytes, datetime] = {}
         """The exact time of each timer that was scheduled by this clock. The database has a real time."""
         self._given_as_delay: list[bytes] = []
+        self._follows_real_time = False
 
     @property
     def is_real(self) -> bool:
@@ -56,14 +62,26 @@ class SimulatedClock(Clock):
         return moment if running_since is None else moment + (_real_now() - running_since)
 
     def now(self) -> datetime:
+        if self.was_read:
+            return self.moment
+        self.join_real_time()
         moment = self.moment
-        if not self.was_read:
-            self.was_read = True
-            self._move_to(moment)
+        self.was_read = True
+        self._move_to(moment)
         return moment
 
     def application_time(self) -> datetime:
-        return self.moment if self.was_read else datetime.now(UTC)
+        return self.moment if self.was_read else super().application_time()
+
+    def join_real_time(self) -> None:
+        """If events have the real time, move there, so that the first ``now()`` doesn't make them years old."""
+        if not self.has_dated_events or self.was_read or self.keeps_calendar or self._is_held:
+            return
+        real = datetime.now(UTC)
+        # Keep the time that has passed since an earlier move.
+        self.recurred_until = max(real, self.moment) if self._follows_real_time else real
+        self._move_to(self.recurred_until)
+        self._follows_real_time = True
 
     def for_database(self, at: datetime | timedelta, now: datetime) -> datetime | timedelta:
         # Return a time where possible. As delays, two equal times would differ by the latency of their statements.
@@ -93,6 +111,7 @@ class SimulatedClock(Clock):
 
     def set(self, moment: datetime) -> None:
         """Jump to ``moment``, skipping the recurring events before it."""
+        self.keeps_calendar = True
         self.recurred_until = moment
         # Without an exact time, these timers keep the time that they have left in the database.
         while self._given_as_delay:
@@ -114,15 +133,20 @@ class SimulatedClock(Clock):
 
 
 def clock_of(relay: Relay) -> SimulatedClock:
-    """Return the relay's test clock. If it has none yet, continue from any real time that ``now()`` has returned."""
-    clock = process_of(relay).clock()
-    if isinstance(clock, SimulatedClock):
-        return clock
-    if not clock.was_read:
-        return reset_clock(relay)
-    simulated = reset_clock(relay, clock.now())
-    simulated.now()
-    return simulated
+    """Return the relay's test clock, ready to be moved. It continues from any real time that the application has."""
+    process = process_of(relay)
+    clock = process.clock()
+    if not isinstance(clock, SimulatedClock):
+        real = clock
+        clock = reset_clock(relay, real.now() if real.was_read else START)
+        if real.was_read:
+            clock.now()
+        clock.has_dated_events = real.has_dated_events
+    if process.declared_schedules.schedules:
+        # Otherwise, the time of day at which the test runs would decide which recurring events occur.
+        clock.keeps_calendar = True
+    clock.join_real_time()
+    return clock
 
 
 def reset_clock(relay: Relay, start: datetime = START) -> SimulatedClock:

@@ -166,13 +166,15 @@ class DirectCommands:
         the data is JSON. ``more`` contains extra fields for the entry.
         """
         settings = self._settings
-        if settings.tracing or not self._clock().is_real:
+        clock = self._clock()
+        if settings.tracing or not clock.is_real:
             _, prepared = self.prepare(Event(channel, type, JsonText(data)), forwarded=True)
             return prepared.add_fields(more)
         stream = self._stream(channel.partition(":")[0])
         if len(data) > settings.max_payload_bytes:
             raise PayloadTooLargeError(len(data), settings.max_payload_bytes)
         self._admit(stream.name)
+        clock.has_dated_events = True
         id_, occurred_at = id_and_time()
         fields = attribute_fields(id_, occurred_at, channel, type, settings.source)
         fields += more

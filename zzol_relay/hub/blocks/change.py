@@ -93,11 +93,17 @@ def checked_end(until: Moment | None, clock: Clock | None = None) -> int:
     """Convert ``until``, a time on ``clock``, to ``Change.ends``. Raises ``ConfigurationError`` or ``ValueError``."""
     if until is None:
         return FOREVER
-    moment = to_timestamp("until", until)
-    if clock is not None and not clock.is_real and moment < _YEAR_9999:
-        moment = clock.to_real_time(moment)
+    moment = real_end(until, clock)
     check_future(moment)
     return FOREVER if moment >= _YEAR_9999 else int(moment * 1000)
+
+
+def real_end(until: Moment, clock: Clock | None) -> float:
+    """Convert ``until``, a time on ``clock``, to a real Unix time."""
+    moment = to_timestamp("until", until)
+    if clock is not None and not clock.is_real and 0 < moment < _YEAR_9999:
+        return clock.to_real_time(moment)
+    return moment
 
 
 def check_future(moment: float) -> None:

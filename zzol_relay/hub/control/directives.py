@@ -24,11 +24,10 @@ import msgspec
 
 from zzol_relay.base.background.tasks import TaskSet, start_task
 from zzol_relay.base.background.user_code import raise_if_cancelled
-from zzol_relay.base.config.parsing.times import Moment
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.telemetry import HubRefused, Observer
-from zzol_relay.hub.blocks.change import LIFTED, Change, User, check_future, checked_end, user_text
+from zzol_relay.hub.blocks.change import LIFTED, Change, User, check_future, user_text
 from zzol_relay.hub.clients.client import Client, Member, current_command
 from zzol_relay.hub.clients.membership import Membership
 from zzol_relay.hub.control.last_events import send_last_events
@@ -229,8 +228,8 @@ class Directives:
             check_future(expires)
         await self._send(msgspec.structs.replace(directive, expires=expires), self._registry.announce)
 
-    async def block(self, user: User, name: str | None, until: Moment | None) -> None:
-        await self._change_block(self._directive_for_user("block", user, name), checked_end(until))
+    async def block(self, user: User, name: str | None, ends: int) -> None:
+        await self._change_block(self._directive_for_user("block", user, name), ends)
 
     async def unblock(self, user: User, name: str | None) -> None:
         await self._change_block(self._directive_for_user("unblock", user, name), LIFTED)
