@@ -10,7 +10,9 @@ from tests.support.databases import ON_MARIADB_11_TOO, ON_ONE_DATABASE
 from tests.support.grants import create_user
 from tests.support.outbox import column, execute, record
 from tests.support.procedures import call, commit_one, connect, run
-from zzol_relay import ConfigurationError, InvalidEventError, SchemaError, Settings, Stream, sql_api
+from zzol_relay import ConfigurationError, InvalidEventError, RecordingError, SchemaError, Settings, Stream, sql_api
+from zzol_relay.testing import run_consumers
+from zzol_relay.testing.clock import reset_clock
 
 pytestmark = [ON_MARIADB_11_TOO, pytest.mark.usefixtures("relay_tables")]
 
@@ -147,6 +149,51 @@ def test_relay_position_matches_the_snapshot_and_rejects_invalid_arguments(engin
         ):
             with pytest.raises(error, match=message):
                 relay.position(target, channel)
+
+
+@pytest.fixture
+def read_committed(engine):
+    theirs = create_engine(engine.url, isolation_level="READ COMMITTED")
+    yield theirs
+    theirs.dispose()
+
+
+def test_read_committed_is_raised_for_one_transaction_or_refused(engine, read_committed, relay):
+    check_python(relay, read_committed)
+    with read_committed.connect() as connection:
+        found = relay.position(connection, "room:A")
+        record(relay, engine)
+        assert relay.position(connection, "room:A") == found
+        connection.commit()
+
+        assert connection.get_isolation_level() == "READ COMMITTED"
+        before = connection.scalar(text(STATE))
+        record(relay, engine)
+        assert connection.scalar(text(STATE)) == before + 1
+        with pytest.raises(RecordingError, match="begun under READ COMMITTED"):
+            relay.position(connection, "room:A")
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("is_read_committed", [True, False])
+async def test_handlers_snapshots_and_a_tests_outer_transaction_are_not_refused(
+    engine, read_committed, make_relay, is_read_committed
+):
+    engine = read_committed if is_read_committed else engine
+    relay, found = make_relay(engine, [Stream(name="room", durable=True, groups=True)], start=False), []
+
+    @relay.consumer("reader", stream="room")
+    def read(session, event=None):
+        session.scalar(text(STATE))
+        found.extend(relay.position(each, "room:A").offset for each in (session, session.connection()))
+
+    record(relay, engine)
+    await run_consumers(relay, timeout=50)
+    await relay.snapshot("room:A", read)
+    reset_clock(relay)
+    with engine.begin() as outer, Session(outer, join_transaction_mode="create_savepoint") as session:
+        read(session)
+    assert found == [1] * 6
 
 
 @ON_ONE_DATABASE

@@ -9,14 +9,16 @@ from sqlalchemy import Connection, Executable, bindparam, select
 from sqlalchemy.exc import DBAPIError, UnboundExecutionError
 from sqlalchemy.orm import Session, scoped_session
 
+from zzol_relay.base.database.connections.application.borrowed import is_borrowed
 from zzol_relay.base.database.connections.application.foreign_session import in_autocommit, qualified_tables
+from zzol_relay.base.database.connections.application.isolation_level import try_to_repeat_reads
 from zzol_relay.base.database.connections.application.routing import Bind, is_routed
 from zzol_relay.base.database.connections.application.unread_rows import refuse_unread_rows
 from zzol_relay.base.database.connections.connection import Database, database_identity
 from zzol_relay.base.database.connections.errors import is_missing_table
 from zzol_relay.base.database.sqlalchemy_private import session_binds
 from zzol_relay.base.database.tables import Tables
-from zzol_relay.base.errors import ConfigurationError, InvalidEventError
+from zzol_relay.base.errors import ConfigurationError, InvalidEventError, RecordingError
 from zzol_relay.base.events.event import validate_channel
 from zzol_relay.base.matched_texts import NOT_DURABLE
 from zzol_relay.hub.position import Position
@@ -27,6 +29,8 @@ def read_position(
     target: Session | scoped_session[Session] | Connection,
     channel: str,
     refuse_pending: Callable[[Connection, str], None],
+    *,
+    is_test: bool,
 ) -> Position:
     """Implement ``Relay.position``, the Python equivalent of the ``zzol_position`` stored procedure.
 
@@ -36,7 +40,9 @@ def read_position(
     stream, _, key = channel.partition(":")
     if not key:
         raise InvalidEventError("channel", f"{channel!r} has no key, and so no position; write '{channel}:KEY'")
-    connection = _connection_of(database, target() if isinstance(target, scoped_session) else target)
+    if isinstance(target, scoped_session):
+        target = target()
+    connection = _connection_of(database, target)
     refuse_unread_rows(connection.connection.dbapi_connection)
     if in_autocommit(connection):
         raise ConfigurationError(
@@ -47,6 +53,12 @@ def read_position(
     if connection.dialect.name == "sqlite":
         # The SQLite driver doesn't begin a transaction for reads, so force one with a savepoint.
         connection.exec_driver_sql("SAVEPOINT zzol_position")
+    elif not _keeps_level(target, connection, is_test=is_test) and not try_to_repeat_reads(connection):
+        raise RecordingError(
+            "this transaction has already begun under READ COMMITTED, so the state might not match the position, and"
+            " clients would miss or repeat events. Call position() first in the transaction, or use an engine with"
+            ' isolation_level="REPEATABLE READ"'
+        )
     statement = _select_position(qualified_tables(database, connection))
     try:
         offset, epoch = connection.execute(statement, {"channel": channel, "stream": stream}).first() or (0, None)
@@ -60,6 +72,15 @@ def read_position(
             f" Stream(name={stream!r}, durable=True), or use relay.snapshot()"
         )
     return Position(offset or 0, epoch)
+
+
+def _keeps_level(target: Session | Connection, connection: Connection, *, is_test: bool) -> bool:
+    """Return whether the caller had no say in how the transaction began, or Django's adapter has checked its level."""
+    # A consumer guards the connection of its handler by replacing this method.
+    is_in_handler = "execute" in vars(connection)
+    # Nothing else commits during a test whose fixture rolls back an outer transaction.
+    is_in_fixture = is_test and (getattr(target, "bind", None) is connection or connection.in_nested_transaction())
+    return is_in_handler or is_in_fixture or is_borrowed(connection)
 
 
 @functools.lru_cache(maxsize=8)

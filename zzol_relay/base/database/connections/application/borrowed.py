@@ -22,6 +22,10 @@ def borrow(driver_connection: Any, drivername: str, info: dict[str, Any] | None 
     return begin_without_events(_engine(drivername), cast(PoolProxiedConnection, _Borrowed(driver_connection, info)))
 
 
+def is_borrowed(connection: Connection) -> bool:
+    return isinstance(connection.connection, _Borrowed)
+
+
 class _Borrowed:
     """Adapts a driver connection to the interface that SQLAlchemy expects of a pooled connection."""
 

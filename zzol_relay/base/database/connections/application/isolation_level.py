@@ -9,6 +9,7 @@ Call ``protect_pool`` before using this module's functions that change a level.
 from __future__ import annotations
 
 import functools
+import weakref
 from typing import Any
 
 from sqlalchemy import Connection
@@ -23,6 +24,9 @@ _CHAINS = "zzol_relay.chains_transactions"
 # MariaDB and MySQL each ignore the other's conditional comment. This module's labels match the ProxySQL rule that sends
 # the relay's queries to the writer.
 _SELECT_LEVEL = "SELECT /*M! @@SESSION.tx_isolation */ /*!80000 @@SESSION.transaction_isolation */ AS zzol_level"
+
+_raised: weakref.WeakSet[Any] = weakref.WeakSet()
+"""The transactions whose level ``try_to_repeat_reads`` has raised."""
 
 
 def session_level(connection: Connection) -> str:
@@ -47,14 +51,25 @@ def set_for_transaction(connection: Connection, level: str) -> None:
 
 def try_to_set_for_transaction(connection: Connection, level: str) -> bool:
     """Set the level for the next transaction. Return False if a transaction is already open."""
-    try:
-        connection.exec_driver_sql(f"SET TRANSACTION ISOLATION LEVEL {level}")
-    except DBAPIError as error:
-        if error_code(error) != _IN_TRANSACTION:
-            raise
+    if not _try_to_set(connection, level):
         return False
     # SQLAlchemy's own method would query the server, which reports the session's level rather than the transaction's.
     vars(connection)["get_isolation_level"] = lambda: level
+    return True
+
+
+def try_to_repeat_reads(connection: Connection) -> bool:
+    """Give the application's transaction at least REPEATABLE READ. Return False if it has begun at a weaker level."""
+    transaction = connection.get_transaction()
+    if transaction in _raised:
+        return True
+    # If the relay has chosen this transaction's level, the session's level says nothing.
+    chosen = vars(connection).get("get_isolation_level")
+    if not (chosen() if chosen else session_level(connection)).startswith("READ "):
+        return True
+    if _chains_transactions(connection) or not _try_to_set(connection, "REPEATABLE READ"):
+        return False
+    _raised.add(connection.get_transaction())
     return True
 
 
@@ -66,6 +81,16 @@ def set_until_checkin(connection: Connection, level: str) -> None:
     connection.exec_driver_sql(f"SET SESSION TRANSACTION ISOLATION LEVEL {level}")
     # An open transaction would keep its level, and so would one that is chained to it.
     connection.exec_driver_sql("COMMIT AND NO CHAIN")
+
+
+def _try_to_set(connection: Connection, level: str) -> bool:
+    try:
+        connection.exec_driver_sql(f"SET TRANSACTION ISOLATION LEVEL {level}")
+    except DBAPIError as error:
+        if error_code(error) != _IN_TRANSACTION:
+            raise
+        return False
+    return True
 
 
 def _restore_level(level: str, driver: Any) -> None:
