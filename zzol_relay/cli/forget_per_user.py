@@ -23,15 +23,16 @@ def forget_per_user(
     stream: Annotated[str, typer.Argument(metavar="STREAM", show_default=False, help="The name of the stream.")],
     by: Actor = None,
 ) -> None:
-    """Delete a stream's stored per_user rule.
+    """Forget the names of a stream's per_user field that no running process uses.
 
-    Run this after deliberately removing the rule, so that hubs are no longer reported for lacking it. The exit code is
-    1 if no rule is stored, or if a running process still uses the rule.
+    Hubs then stop filtering these fields, so wait until clients can't fetch their events anymore. The exit code is 1 if
+    no name is stored, or if all are in use.
     """
     with open_relay(options_of(context)) as relay:
         store = SettingsStore(process_of(relay).database, relay.settings)
-        field = store.forget_per_user(stream, by or process_user())
-    if field is None:
+        fields = store.forget_per_user(stream, by or process_user())
+    if not fields:
         print(f"the stream {stream} has no stored rule per_user")
         raise typer.Exit(Exit.FAILED)
-    print(f'forgot the rule per_user = "{field}" of the stream {stream}')
+    for field in fields:
+        print(f'forgot the rule per_user = "{field}" of the stream {stream}')

@@ -27,6 +27,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Literal, NamedTuple
 
 import msgspec
@@ -111,6 +112,16 @@ class Trimming(NamedTuple):
 
 def key_of(stream: str, setting: str) -> str:
     return f"streams.{stream}.{setting}"
+
+
+def names_key(stream: str) -> str:
+    """Return the key of all the names that a stream's ``per_user`` field has had. Releases before 2.2 ignore it."""
+    return key_of(stream, "per_user_names")
+
+
+def encoded_names(names: Iterable[str]) -> str:
+    """Return the value of ``names_key``. It is JSON in a string, because stored values are scalars."""
+    return msgspec.json.encode(sorted(names)).decode()
 
 
 def is_unset(key: str, value: object) -> bool:
@@ -272,7 +283,26 @@ class EffectiveSettings:
             is_named = each.value in _values_of(each.key, self.running)
             if is_named and each.seconds >= STORE_AFTER_SECONDS and self._is_due(each.key, each.value):
                 due[each.key] = each.value
+        keys = {*self.stored, *(key for process in self.running for key in process.values)}
+        for stream in (
+            key.removeprefix("streams.").removesuffix(".per_user") for key in keys if key.endswith(".per_user")
+        ):
+            # Store a name at once, because even a short-lived hub's events are private.
+            names = encoded_names(self.stored_private_fields(stream) | self.private_fields_in_use(stream))
+            if names != self.stored.get(names_key(stream)):
+                due[names_key(stream)] = names
         return due
+
+    def stored_private_fields(self, stream: str) -> set[str]:
+        """Return the stored name of the stream's ``per_user`` field, and its former names."""
+        names: set[str] = set()
+        with suppress(msgspec.DecodeError):
+            names = msgspec.json.decode(str(self.stored.get(names_key(stream), "[]")), type=set[str])
+        current = self.stored.get(key_of(stream, "per_user"))
+        return names | {str(current)} if current else names
+
+    def private_fields_in_use(self, stream: str) -> set[str]:
+        return set(map(str, _values_of(key_of(stream, "per_user"), self.running)))
 
     def _values_of_absent(self, key: str) -> list[Value]:
         """Return the values set by processes that have stopped but may be restarting."""

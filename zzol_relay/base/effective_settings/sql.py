@@ -25,7 +25,15 @@ from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
 from zzol_relay.base.deployment.sql.instances import heartbeat_timeout
 from zzol_relay.base.deployment.sql.layouts import StreamLayout
-from zzol_relay.base.effective_settings.rules import EffectiveSettings, Pending, ProcessSettings, Values, key_of
+from zzol_relay.base.effective_settings.rules import (
+    EffectiveSettings,
+    Pending,
+    ProcessSettings,
+    Values,
+    encoded_names,
+    key_of,
+    names_key,
+)
 from zzol_relay.base.errors import RelayError
 
 _ROW = "settings"
@@ -122,32 +130,37 @@ class SettingsStore:
         """Replace the pending values. Return False if they have changed since ``reading``."""
         return self._write(_PENDING_ROW, reading.pending_version, {"pending": msgspec.to_builtins(pending)})
 
-    def forget_per_user(self, stream: str, actor: str) -> str | None:
-        """Delete a stream's stored ``per_user`` rule and record that in the audit log.
+    def forget_per_user(self, stream: str, actor: str) -> list[str]:
+        """Delete the stored names of a stream's ``per_user`` field that no running process uses, and return them.
 
-        Return the rule's field name, or None if no rule was stored.
+        Raise ``RelayError`` if there are names, but all are in use. The change is recorded in the audit log.
         """
         key = key_of(stream, "per_user")
 
-        def work(connection: Connection) -> str | None:
+        def work(connection: Connection) -> list[str]:
             reading = self.read_on(connection)
-            values = dict(reading.effective_settings.stored)
-            field = values.pop(key, None)
-            if field is None:
-                return None
-            processes = sorted(
-                reported.process for reported in reading.effective_settings.running if key in reported.values
-            )
-            if processes:
+            effective_settings = reading.effective_settings
+            names = effective_settings.stored_private_fields(stream)
+            if not names:
+                return []
+            unused = sorted(names - effective_settings.private_fields_in_use(stream))
+            if not unused:
+                processes = sorted(each.process for each in effective_settings.running if key in each.values)
                 raise RelayError(
                     f"these processes still have the rule per_user for {stream}, and would store it again:"
                     f" {', '.join(processes)}; restart them without the rule first"
                 )
+            values = dict(effective_settings.stored)
+            if values.get(key) in unused:
+                del values[key]
+            values.pop(names_key(stream), None)
+            if kept := names.difference(unused):
+                values[names_key(stream)] = encoded_names(kept)
             if not connection.execute(self._replacement(_ROW, reading.version, {"values": values})).rowcount:
                 raise RelayError("a process has just changed the stored settings; run the command again")
-            detail = {"stream": stream, "per_user": field}
+            detail = {"stream": stream, "per_user": ", ".join(unused)}
             write_audit(connection, self._db.tables, actor=actor, action="forget-per-user", affected=1, detail=detail)
-            return str(field)
+            return unused
 
         return self._db.run("settings", work)
 

@@ -311,11 +311,11 @@ def _is_outdated(written: Sequence[Pending], renewed: Sequence[Pending]) -> bool
 
 
 def _per_user_in(effective_settings: EffectiveSettings, stream: str) -> set[str]:
-    """Return the stream's stored ``per_user`` field or, if none is stored, the fields that running processes use."""
+    """Return the stream's stored ``per_user`` field or, if there is none yet, all the names that are known."""
     key = key_of(stream, "per_user")
     if key in effective_settings.stored:
         return {str(effective_settings.stored[key])}
-    return {str(reported.values[key]) for reported in effective_settings.running if key in reported.values}
+    return effective_settings.private_fields_in_use(stream) | effective_settings.stored_private_fields(stream)
 
 
 def _check_per_user(per_user: Mapping[str, str], effective_settings: EffectiveSettings) -> None:

@@ -45,8 +45,8 @@ class PrivateFields:
         local = {rules[stream] for rules in self._local_rules() if rules.get(stream)}
         key = key_of(stream, "per_user")
         # A process that has just departed may only be restarting.
-        sources = [current.stored, *(each.values for each in (*current.running, *current.departed))]
-        return local | {str(values[key]) for values in sources if key in values}
+        departed = {str(each.values[key]) for each in current.departed if key in each.values}
+        return local | departed | current.private_fields_in_use(stream) | current.stored_private_fields(stream)
 
     def _read(self) -> None:
         # The relay's heartbeat reports what is wrong with the database.
