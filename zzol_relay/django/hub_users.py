@@ -177,6 +177,7 @@ def with_consistent_sequence(
     """Wrap ``read``, so that the state and the channel's sequence come from one consistent database snapshot."""
 
     def snapshot(user: Any, member: Member) -> Snapshot | None:
+        began = time.monotonic()
         wrapper, tables = connections[alias], process_of(get_relay(alias)).database.tables
         # With AUTOCOMMIT = False, a savepoint would begin the transaction before its isolation level is set.
         with transaction.atomic(using=alias, savepoint=False):
@@ -187,7 +188,7 @@ def with_consistent_sequence(
             return (
                 state
                 if state is None or isinstance(state, Snapshot)
-                else RecordedSnapshot(to_json_values(state), sequence=sequence)
+                else RecordedSnapshot.read_at(began, to_json_values(state), None, sequence)
             )
 
     return snapshot

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import time
 from collections.abc import AsyncIterable, Callable, Sequence
 from contextlib import AsyncExitStack, aclosing, closing
 from typing import Any, TypeVar, cast
@@ -61,6 +62,7 @@ class Snapshots:
         self, keys: Sequence[str], channel: str, read: Callable[[Any], Any], consumer: str | None
     ) -> hubs.Snapshot:
         """Read a snapshot of the channel. ``keys`` are the Redis keys of its stream's shards."""
+        began = time.monotonic()
         read = functools.partial(self._read_state, read)
 
         def read_all(connection: Connection) -> Reading:
@@ -68,7 +70,7 @@ class Snapshots:
 
         if consumer is None:
             reading = await self._with_connection(read_all)
-            return RecordedSnapshot(reading.state, sequence=reading.recorded)
+            return RecordedSnapshot.read_at(began, reading.state, None, reading.recorded)
 
         key = key_among(keys, channel)
         # Read Redis before the database. A consumer commits before it acknowledges, so the tables will then reflect
@@ -103,9 +105,12 @@ class Snapshots:
             reading = reading._replace(handled=handled)
             entry_id = max(entry_id, id_before(needed) if needed else progress.until, key=entry_order)
         # A consumer that is ahead of the outbox got its number from a direct event, so the number covers those too.
-        snapshot_type = hubs.Snapshot if reading.handled > reading.recorded else RecordedSnapshot
+        if reading.handled > reading.recorded:
+            return hubs.Snapshot(state.data, entry_id, reading.handled)
         # Include the sequence number too, because repairing Redis data loss gives already handled events new entry IDs.
-        return snapshot_type(state.data, None if _is_up_to_date(reading) else entry_id, reading.handled)
+        return RecordedSnapshot.read_at(
+            began, state.data, None if _is_up_to_date(reading) else entry_id, reading.handled
+        )
 
     def _read_state(self, read: Callable[[Any], Any], session: Session) -> Any:
         state = read(session)

@@ -66,6 +66,9 @@ class LogReader:
     def sequence_at(self, channel: str, entry_id: str) -> asyncio.Future[int | None]:
         return self._submit(self._log.sequences_at, (channel, entry_id))
 
+    def next_entry(self, channel: str, sequence: int, entry_id: str) -> asyncio.Future[str | None]:
+        return self._submit(self._log.next_entries, (channel, sequence, entry_id))
+
     async def stop(self) -> None:
         await end_tasks(tuple(self._workers))
         self._workers.clear()

@@ -22,7 +22,7 @@ from zzol_relay.hub.durable.log_reader import LogReader
 from zzol_relay.hub.rooms.positions import Moment
 from zzol_relay.hub.rooms.publication import Publication, after_sequence
 from zzol_relay.hub.rooms.shard import HubShard
-from zzol_relay.hub.rooms.snapshot import Snapshot
+from zzol_relay.hub.rooms.snapshot import RecordedSnapshot, Snapshot
 from zzol_relay.hub.sql.channel_log import End
 from zzol_relay.hub.wire.codes import ErrorCode, RefusedError, try_again
 from zzol_relay.hub.wire.protocol import Reply
@@ -95,7 +95,7 @@ async def oldest_position(room: RoomWithLog, *, by_directive: bool = False) -> i
 async def position_of(room: RoomWithLog, snapshot: Snapshot, at_request: Moment) -> int:
     """Return the sequence number of the last event included in a snapshot."""
     position = snapshot.sequence
-    if snapshot.id is not None or not position:
+    if snapshot.id is not None or not (position or isinstance(snapshot, RecordedSnapshot)):
         position = max(position, await _sequence_at(room, snapshot.id or at_request.entry, at_request))
     # If a hole follows the snapshot, the client would keep resubscribing and receiving the same snapshot.
     if (await room.log.after(position)).hole is not None:

@@ -39,7 +39,7 @@ from zzol_relay.hub.rooms.publication import Publication
 from zzol_relay.hub.rooms.replay_buffer import ReplayBuffer
 from zzol_relay.hub.rooms.room import Room, RoomContext, WaitForTurn
 from zzol_relay.hub.rooms.shard import HubShard
-from zzol_relay.hub.rooms.snapshot import RecordedSnapshot
+from zzol_relay.hub.rooms.snapshot import RecordedSnapshot, entry_when_read
 from zzol_relay.hub.rooms.start import How, Joining, Start
 from zzol_relay.hub.sql.channel_log import End
 from zzol_relay.hub.wire.codes import RefusedError, UnsubscribeCode, try_again
@@ -255,12 +255,13 @@ class DurableRoom(Room):
             return _FirstState(backend_state.reply_fields, position, entry_id)
         asked = self.moment()
         reached = arrivals.reached(asked.entry)
+        requested_at = time.monotonic()
         snapshot = await joining.take_snapshot()
         if snapshot is not None:
             data = joining.as_data(snapshot)
             position = await durable_recovery.position_of(self, snapshot, asked)
             number = 0 if isinstance(snapshot, RecordedSnapshot) else int(snapshot.sequence or 0)
-            return _FirstState(data, position, snapshot.id or reached, number)
+            return _FirstState(data, position, entry_when_read(snapshot, reached, requested_at), number)
         if joining.from_the_start:
             return _FirstState({}, await durable_recovery.oldest_position(self))
         if joining.directive_from_start:

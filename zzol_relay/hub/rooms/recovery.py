@@ -19,16 +19,17 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from zzol_relay.base.events.entry_ids import entry_order
+from zzol_relay.base.events.entry_ids import entry_order, id_before
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.matched_texts import STATE_IS_BEHIND
 from zzol_relay.hub.backend.state import BackendState
+from zzol_relay.hub.redis.history import Verdict
 from zzol_relay.hub.rooms.positions import RecordedSequence, entry_id_of, epoch_for_client, offset_of, parse_epoch
-from zzol_relay.hub.rooms.publication import Publication, latest_only
+from zzol_relay.hub.rooms.publication import Publication, after_sequence, latest_only
 from zzol_relay.hub.rooms.repairs import StateOrigin, filter_unseen
 from zzol_relay.hub.rooms.replay_buffer import ReplayBuffer
 from zzol_relay.hub.rooms.shard import HubShard
-from zzol_relay.hub.rooms.snapshot import RecordedSnapshot, Snapshot, has_sequence
+from zzol_relay.hub.rooms.snapshot import RecordedSnapshot, Snapshot, entry_when_read, has_sequence, is_fresh
 from zzol_relay.hub.rooms.start import How
 from zzol_relay.hub.wire.codes import ErrorCode, RefusedError, try_again
 from zzol_relay.hub.wire.protocol import Reply
@@ -53,6 +54,8 @@ class RoomWithPast(Protocol):
 
     async def load_history(self) -> None: ...
 
+    async def next_recorded_entry(self, sequence: int, entry_id: str) -> str | None: ...
+
 
 class Missed(NamedTuple):
     """The publications after entry ID ``after``, excluding recorded events up to ``sequence``.
@@ -73,6 +76,8 @@ class Missed(NamedTuple):
     publications: Sequence[Publication] = ()
     sequence: int = 0
     state: StateOrigin = StateOrigin.OWN
+    unread_until: str = ""
+    """If a partial read couldn't reach back to ``after``, the entry ID up to which publications may be missing."""
 
     @property
     def complete(self) -> bool:
@@ -165,11 +170,13 @@ def continued(missed: Missed, position: str, newer: Sequence[Publication], max_b
     return longer
 
 
-async def after_snapshot(room: RoomWithPast, snapshot: Snapshot, position: str, max_bytes: int) -> Missed:
+async def after_snapshot(
+    room: RoomWithPast, snapshot: Snapshot, position: str, requested_at: float, max_bytes: int
+) -> Missed:
     """Return the publications missing from a snapshot that was requested when the shard was at ``position``.
 
-    If there are too many, or they can't be determined, raise a temporary ``RefusedError`` so that the client retries
-    with a newer snapshot.
+    ``requested_at`` is the ``time.monotonic()`` of the request. If there are too many publications, or one is known to
+    be gone, raise a temporary ``RefusedError`` so that the client retries with a newer snapshot.
     """
     after = snapshot.id or position
     sequence = int(snapshot.sequence or 0)
@@ -179,8 +186,15 @@ async def after_snapshot(room: RoomWithPast, snapshot: Snapshot, position: str, 
     if not has_sequence(snapshot):
         is_behind = entry_order(after) < entry_order(position)
         state = StateOrigin.UNKNOWN if is_behind or room.shard.may_apply_repeats else StateOrigin.MEMORY
-    # Trimmed entries are already in the snapshot, because entries are only trimmed after consumers have handled them.
-    missed = await _read_after(room, after, ignore_trimmed=True)
+    may_be_cached = not is_fresh(snapshot, requested_at)
+    if may_be_cached and snapshot.id is None and isinstance(snapshot, RecordedSnapshot):
+        read_at = entry_when_read(snapshot, position, requested_at)
+        missed = await _after_cached_sequence(room, sequence, read_at, position, max_bytes)
+    else:
+        # A fresh snapshot includes the trimmed entries, because those are trimmed only after consumers are done.
+        missed = await _read_after(room, after, accepts=("trimmed",))
+        if may_be_cached and snapshot.id is not None:
+            missed = await _refuse_known_gap(room, missed, sequence)
     if missed.how == "future":
         # Redis has lost the end of the stream, so the snapshot already covers every remaining entry.
         return Missed("stream", sequence=sequence, state=state)
@@ -200,12 +214,57 @@ async def after_snapshot(room: RoomWithPast, snapshot: Snapshot, position: str, 
     return missed
 
 
+async def _after_cached_sequence(
+    room: RoomWithPast, sequence: int, read_at: str, position: str, max_bytes: int
+) -> Missed:
+    """Return the recorded events after ``sequence``, and if possible also the direct events after ``read_at``."""
+    needed = await room.next_recorded_entry(sequence, "")
+    if needed == "":
+        _, known = await _full_history(room)
+        needed = next((each.id for each in after_sequence(known, sequence) if each.sequence), None)
+    start = min(position, id_before(needed), key=entry_order) if needed else position
+    for after in (min(read_at, start, key=entry_order), start):
+        missed = await _read_after(room, after, accepts=("trimmed", "far"))
+        if needed and missed.unread_until and entry_order(needed) <= entry_order(missed.unread_until):
+            raise _gap_after_state(room)
+        if _filter_and_check_size(missed._replace(sequence=sequence, state=StateOrigin.SEQUENCED), max_bytes).complete:
+            break
+    return missed
+
+
+async def _refuse_known_gap(room: RoomWithPast, missed: Missed, sequence: int) -> Missed:
+    """Raise if a partial read lacks an event of this channel that follows ``sequence``. Otherwise, bring it up to date.
+
+    Most gaps hold only other channels' entries, as when a room is quiet for longer than the stream's retention.
+    """
+    if not missed.unread_until:
+        return missed
+    after = entry_order(missed.after)
+    dropped = room.buffer.last_trimmed
+    if dropped is not None and entry_order(dropped.id) > after and after_sequence([dropped], sequence):
+        raise _gap_after_state(room)
+    with room.collect() as meanwhile:
+        needed = await room.next_recorded_entry(int(sequence), missed.after)
+    if needed and after < entry_order(needed) <= entry_order(missed.unread_until):
+        raise _gap_after_state(room)
+    newer = [each for each in meanwhile if entry_order(each.id) > after]
+    return missed._replace(publications=[*missed.publications, *newer])
+
+
+def _gap_after_state(room: RoomWithPast) -> RefusedError:
+    _log.warning(
+        "an event that follows a client's initial state is trimmed or too far back, so the client must try again",
+        extra={"stream": room.shard.stream, "fix": "cache the state for less time than the stream's retention"},
+    )
+    return try_again(STATE_IS_BEHIND)
+
+
 async def after_backend_state(room: RoomWithPast, backend_state: BackendState, max_bytes: int) -> Missed:
     """Return the publications that follow the state returned by the backend.
 
     Start at the backend's position if it is usable, and otherwise at the room's position when the backend was called.
-    Trimmed entries are ignored, because a backend may keep an idle room's position for longer than Redis keeps the
-    entry. May raise a temporary ``RefusedError``.
+    A backend may keep an idle room's position for longer than Redis keeps the entry, so only a known gap raises a
+    temporary ``RefusedError``, as do too many publications.
     """
     # Some languages send 0 for an offset that was never set, so 0 must not replay the events that a state includes.
     if backend_state.offset == 0 and not backend_state.epoch and not backend_state.reply_fields:
@@ -216,9 +275,9 @@ async def after_backend_state(room: RoomWithPast, backend_state: BackendState, m
     if named is None:
         missed = Missed("invalid")
     else:
-        missed = await _read_after(room, named, ignore_trimmed=True)
+        missed = await _refuse_known_gap(room, await _read_after(room, named, accepts=("trimmed", "far")), 0)
     if not missed.complete:
-        missed = await _read_after(room, backend_state.at_request.entry, ignore_trimmed=True)
+        missed = await _read_after(room, backend_state.at_request.entry, accepts=("trimmed",))
     missed = _filter_and_check_size(missed, max_bytes)
     if not missed.complete:
         raise try_again(STATE_IS_BEHIND)
@@ -282,7 +341,8 @@ async def history(
     return {"publications": publications, "epoch": epoch, "offset": offset_of(shard.position)}
 
 
-async def _read_after(room: RoomWithPast, after: str, *, ignore_trimmed: bool = False) -> Missed:
+async def _read_after(room: RoomWithPast, after: str, *, accepts: tuple[Verdict, ...] = ()) -> Missed:
+    """Read the publications after an entry ID. With a verdict in ``accepts``, return those that could be read."""
     shard = room.shard
     buffer = room.buffer
     known = buffer.after(after)
@@ -290,16 +350,17 @@ async def _read_after(room: RoomWithPast, after: str, *, ignore_trimmed: bool = 
         return Missed("memory", after, known)
     until = buffer.newest
     with room.collect() as meanwhile:
-        past = await shard.history(room.key, after, until, partial=ignore_trimmed)
+        past = await shard.history(room.key, after, until, partial=bool(accepts))
         room.check_not_lost(past.epoch)
-        if past.verdict != "complete" and not (past.verdict == "trimmed" and ignore_trimmed):
+        if past.verdict != "complete" and past.verdict not in accepts:
             return Missed(past.verdict)
         buffer.prepend(past.since, past.items, until)
         # The client may come from another process that has read further than this one.
         await shard.wait_for(after)
         room.check_not_lost(past.epoch)
     newer = [each for each in meanwhile if entry_order(each.id) > entry_order(after)]
-    return Missed("stream", after, [*past.items, *newer])
+    unread_until = "" if past.verdict == "complete" else past.since
+    return Missed("stream", after, [*past.items, *newer], unread_until=unread_until)
 
 
 async def _full_history(room: RoomWithPast) -> tuple[str, list[Publication]]:

@@ -32,6 +32,8 @@ class ReplayBuffer:
         self.publications: deque[Publication] = deque()
         self.evictions = 0
         """How many publications were evicted because of ``replay_total_bytes``."""
+        self.last_trimmed: Publication | None = None
+        """The last publication that ``drop_trimmed`` has dropped, without its data."""
         self.data_bytes = 0
         self._limits = limits
         self._total = total
@@ -72,6 +74,10 @@ class ReplayBuffer:
     def drop_trimmed(self, is_trimmed: Callable[[str], bool]) -> None:
         """Drop the oldest publications for as long as ``is_trimmed`` is true of their entry IDs."""
         while self.publications and is_trimmed(self.publications[0].entry_id):
+            oldest = self.publications[0]
+            self.last_trimmed = Publication(
+                b"", oldest.id, sequence=oldest.sequence, numbered_direct=oldest.numbered_direct
+            )
             self._drop_oldest()
 
     def _grow(self, added: Sequence[Publication]) -> None:

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import math
 import re
+import time
 from typing import Any
+
+from zzol_relay.base.events.entry_ids import entry_order, id_before
 
 _ENTRY_ID = re.compile(r"[0-9]{1,20}-[0-9]{1,20}")
 
@@ -36,7 +40,7 @@ class Snapshot:
         sequence: The sequence number up to which the state also includes all recorded events. Pass it whenever you know
             it, even if it is 0. Without it, clients may need new snapshots when Redis data loss is repaired. Without
             ``id``, 0 doesn't mean that the state has no events, because the default ``id`` still applies. State from a
-            cache, which may be out of date, must therefore pass ``id`` too.
+            cache must therefore pass ``id`` too, or be the unchanged result of ``Relay.snapshot()``.
 
     Raises:
         ValueError: ``id`` is not a valid entry ID.
@@ -57,8 +61,15 @@ class RecordedSnapshot(Snapshot):
     To the application, it looks like a plain ``Snapshot``.
     """
 
-    __slots__ = ()
+    __slots__ = ("_read_at",)
     __hash__ = Snapshot.__hash__
+
+    @classmethod
+    def read_at(cls, moment: float, data: Any, entry_id: str | None, sequence: int) -> RecordedSnapshot:
+        """Return a snapshot whose read began at this ``time.monotonic()``. A copy or a pickle doesn't keep the time."""
+        snapshot = cls(data, entry_id, sequence)
+        object.__setattr__(snapshot, "_read_at", moment)
+        return snapshot
 
     def __eq__(self, other: object) -> bool:
         return self._plain() == other
@@ -68,6 +79,23 @@ class RecordedSnapshot(Snapshot):
 
     def _plain(self) -> Snapshot:
         return Snapshot(self.data, self.id, self.sequence)
+
+
+def is_fresh(snapshot: Snapshot, requested_at: float) -> bool:
+    """Return whether the relay is known to have read the snapshot after this ``time.monotonic()``."""
+    return getattr(snapshot, "_read_at", -math.inf) >= requested_at
+
+
+def entry_when_read(snapshot: Snapshot, position: str, requested_at: float) -> str:
+    """Return the entry ID after which direct events follow a snapshot that was requested at ``position``.
+
+    For a cached snapshot without an ID, this assumes that the clocks of this host and of Redis agree.
+    """
+    read_at = getattr(snapshot, "_read_at", requested_at)
+    if snapshot.id is not None or read_at >= requested_at:
+        return snapshot.id or position
+    milliseconds = int((time.time() - (time.monotonic() - read_at)) * 1000)
+    return min(position, id_before(f"{milliseconds}-0"), key=entry_order)
 
 
 def has_sequence(snapshot: Snapshot) -> bool:

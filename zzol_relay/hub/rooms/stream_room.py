@@ -6,6 +6,7 @@ Positions in these rooms are the shard's entry IDs, so a room closes when data l
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 
@@ -32,6 +33,7 @@ _log = get_logger("zzol_relay.hub")
 
 _MIN_BACKOFF_SECONDS = 0.005
 _MAX_BACKOFF_SECONDS = 0.2
+_LOOKUP_TIMEOUT_SECONDS = 2.0
 
 
 class StreamRoom(Room):
@@ -123,10 +125,11 @@ class StreamRoom(Room):
                 self, joining.backend_state, self._max_missed
             )
         position = self.shard.position
+        requested_at = time.monotonic()
         snapshot = await joining.take_snapshot()
         if snapshot is not None:
             data = joining.as_data(snapshot)
-            return data, await recovery.after_snapshot(self, snapshot, position, self._max_missed)
+            return data, await recovery.after_snapshot(self, snapshot, position, requested_at, self._max_missed)
         if joining.from_the_start:
             # After Redis data loss, a client that starts from the beginning needs the repaired events too.
             state = StateOrigin.SEQUENCED if missed.how == "epoch" else StateOrigin.OWN
@@ -141,6 +144,14 @@ class StreamRoom(Room):
             if since.complete:
                 return {}, since
         return {}, Missed("fresh")
+
+    async def next_recorded_entry(self, sequence: int, entry_id: str) -> str | None:
+        """See ``ChannelLog.next_entries``. Return '' if the database doesn't answer, since joins don't depend on it."""
+        try:
+            async with asyncio.timeout(_LOOKUP_TIMEOUT_SECONDS):
+                return await asyncio.shield(self._context.reader.next_entry(self.channel, sequence, entry_id))
+        except (BrokerError, TimeoutError):
+            return ""
 
     # History
 

@@ -214,6 +214,36 @@ class ChannelLog:
             results.append((before or 0) if sure else None)
         return results
 
+    def next_entries(self, connection: Connection, requested: Sequence[tuple[str, int, str]]) -> list[str | None]:
+        """For each (channel, sequence, entry ID or ''), return the entry of the first event that follows both.
+
+        The result is None if no event follows, '' if its row isn't marked yet, and "0-1", the lowest ID, if the rows
+        after the sequence number were deleted. Dead letters don't count, because they have no entry.
+        """
+        last = self._last_sequences(connection, [channel for channel, _, _ in requested])
+        with_entry = [(channel, _published_until(entry_id)) for channel, _, entry_id in requested if entry_id]
+        included = iter(self._newest(connection, with_entry))
+        parts = []
+        for channel, sequence, entry_id in requested:
+            later = f"sequence > {max(sequence, next(included) if entry_id else 0):d}"
+            # A replayed event's entry comes after those of its successors.
+            in_order = f"(status = 'PUBLISHED' AND replays = 0 OR {_UNSENT})"
+            parts += [
+                _Part(channel, f"{rest} ORDER BY sequence LIMIT 1") for rest in (later, f"{later} AND {in_order}")
+            ]
+        found = self._union(connection, "prev_sequence, stream_entry_id", parts)
+        results: list[str | None] = []
+        for (channel, sequence, entry_id), first, sent in zip(requested, found[::2], found[1::2], strict=True):
+            deleted_until = (first[0][0] or 0) if first else last.get(channel, 0)
+            entries = [row[1] for row in (*first, *sent) if row[1]]
+            if deleted_until > sequence and not entry_id:
+                results.append("0-1")
+            elif sent and not sent[0][1]:
+                results.append("")
+            else:
+                results.append(min(entries, key=entry_order, default=None))
+        return results
+
     def _pauses(self, connection: Connection) -> list[Pause]:
         return [Pause(*row) for row in connection.execute(self._select_pauses)]
 
