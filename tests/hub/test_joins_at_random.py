@@ -129,8 +129,8 @@ class Run:
             recoverable_from = self.sent + 1
         if way in SNAPSHOTS:
             return peer, reply["data"], 0, 0
-        # A durable stream only delivers the direct events that are published once the client has joined.
-        all_from = self.sent + 1 if self.durable else recoverable_from
+        # A client that joins a durable stream by itself only gets the direct events that are published from then on.
+        all_from = self.sent + 1 if self.durable and way != "by the server" else recoverable_from
         return peer, initial, recoverable_from, all_from
 
     async def check(self, user, peer, initial, recoverable_from, all_from):

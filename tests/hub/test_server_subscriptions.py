@@ -369,3 +369,22 @@ async def test_a_refresh_ends_the_channels_that_the_new_token_omits(backend, cla
     await ann.ask("refresh", token=signed())
     assert not served.hub.members("room:A")
     assert await ann.closed() == 3010
+
+
+async def test_direct_events_after_a_subscribe_from_another_server_reach_a_durable_channel(backend):
+    published = asyncio.Event()
+
+    async def slowly(member):
+        await published.wait()
+        return True
+
+    here, there = await backend.serve(), await backend.serve(subscribe=slowly)
+    ann = await player(there)
+    await backend.relay.publish("log:A", "t", "before")
+    await here.hub.subscribe("log:A", "ann")
+    await backend.relay.publish("log:A", "t", 1)
+    backend.record("log:A", 2)
+    await backend.relay.publish("log:A", "t", 3)
+    published.set()
+    await until(lambda: len(ann.data) == 3)
+    assert sorted(ann.data) == [1, 2, 3]

@@ -790,8 +790,7 @@ class Hub:
             await hub.subscribe("room:ABCD", user="ann")
 
         If the hub's ``snapshot`` callback returns a snapshot, the clients start from it. Otherwise, they receive
-        ``data``, followed by every event after this call. On a durable stream, a client may miss direct events that are
-        published before its own hub has subscribed it.
+        ``data``, followed by every event after this call.
 
         If you pass ``user``, a client that reconnects within a day keeps the subscription and recovers missed events.
         A client may also miss this call because its connection has dropped without the hub noticing yet. The hub can't

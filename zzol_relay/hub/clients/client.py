@@ -466,6 +466,8 @@ class Member:
         self.wants_join_leave = rules.joins == "always" or (rules.joins == "asked" and wants_join_leave)
         # The client's snapshot includes all recorded events up to this sequence number.
         self.snapshot_sequence = 0
+        # In a durable room, the entry ID after which ``Hub.subscribe`` has promised direct events, or ''.
+        self.direct_after = ""
         # When the member joined the room, in ``time.monotonic()`` seconds.
         self.joined_at = math.inf
         # The offset from which the client resumes an earlier subscription; infinite for a new one.

@@ -173,6 +173,8 @@ class Directives:
         offset, epoch = await position()
         if type(offset) is not int or not 0 <= offset < 1 << 53 or not isinstance(epoch, str):
             raise ValueError("since must be an offset and an epoch, as history() returns them")
+        shard = self._rooms.shard_of(directive.channel)
+        entry = await shard.read_end() if shard.stream in self._rooms.durable else ""
         present = self._subscriptions.stored_options(user, directive.channel)
         subscription_id = present.id if present else directive.id
         kept = Options(info=msgspec.json.decode(info), expires=options.expires, id=subscription_id)
@@ -185,6 +187,7 @@ class Directives:
             offset=offset,
             epoch=epoch,
             from_start=options.from_start,
+            entry=entry,
         )
         until = min(time.time() + _DAY_SECONDS, options.expires or math.inf)
         store = functools.partial(self._subscription_table.put, value=msgspec.json.encode(kept), until=until)
@@ -629,7 +632,14 @@ class Directives:
         if not client.connected or directive.user not in ("", client.user):
             return
         data = directive.data.encode() or None
-        options = Options(directive.info, data, directive.expires, by_directive=True, from_start=directive.from_start)
+        options = Options(
+            directive.info,
+            data,
+            directive.expires,
+            by_directive=True,
+            from_start=directive.from_start,
+            entry=directive.entry,
+        )
         # Fall back to the full channel name if this hub's default stream differs from the sender's.
         name_fits = self._rooms.rules.channel(directive.name) == directive.channel
         name = directive.name if name_fits else directive.channel

@@ -70,6 +70,8 @@ class Options(msgspec.Struct, frozen=True, omit_defaults=True):
     by_token: bool = False
     from_start: bool = False
     """Whether the caller asked for offset 0 without an epoch. Not stored."""
+    entry: str = ""
+    """See ``Directive.entry``. Not stored."""
 
     @property
     def has_expired(self) -> bool:
@@ -371,6 +373,7 @@ class ServerSubscriptions:
         )
         member.by_server = True
         member.by_token = options.by_token
+        member.direct_after = options.entry
         member.server_grant = grant
         member.on_removed = self.on_removed
         if options.by_directive:

@@ -62,7 +62,7 @@ class _FirstState(NamedTuple):
     sequence: int
     """The last recorded event."""
     entry_id: str = ""
-    """The last entry, or '' if the client gets no state."""
+    """The last entry, or '' if the client's direct events begin when it joins."""
     number: int = 0
     """The last sequence number among direct events."""
 
@@ -264,15 +264,16 @@ class DurableRoom(Room):
             return _FirstState(data, position, entry_when_read(snapshot, reached, requested_at), number)
         if joining.from_the_start:
             return _FirstState({}, await durable_recovery.oldest_position(self))
+        direct_after = joining.member.direct_after
         if joining.directive_from_start:
-            return _FirstState({}, await durable_recovery.oldest_position(self, by_directive=True))
+            return _FirstState({}, await durable_recovery.oldest_position(self, by_directive=True), direct_after)
         head = self.log.head
         if joining.has_directive_position:
             request = joining.request
             since = await durable_recovery.missed_since(self, request.offset, request.epoch, by_directive=True)
             if isinstance(since, LogPage):
-                return _FirstState({}, request.offset)
-        return _FirstState({}, head)
+                return _FirstState({}, request.offset, direct_after)
+        return _FirstState({}, head, direct_after)
 
     # History
 

@@ -70,6 +70,7 @@ class HubShard:
             settings, key, render, max_entries=limits.history_entries, max_bytes=limits.history_bytes
         )
         self.record_quiet = self._history.record_quiet
+        self.read_end = self._history.end
 
     @property
     def position(self) -> str:
