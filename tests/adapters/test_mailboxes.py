@@ -5,6 +5,7 @@ from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
+from channels.exceptions import ChannelFull
 
 from zzol_relay.django.channels import mailboxes
 from zzol_relay.django.channels.mailboxes import MAX_QUEUE_BYTES, Mailboxes, Send
@@ -15,7 +16,7 @@ def broadcast(boxes, message):
         boxes.apply(Send(message, group="g"))
 
 
-async def test_a_full_queue_drops_only_its_own_messages_and_logs_each_overflow(caplog):
+async def test_a_full_queue_fails_only_its_own_socket(caplog):
     boxes = Mailboxes()
     boxes.join("g", "stuck")
     boxes.join("g", "reader")
@@ -24,10 +25,9 @@ async def test_a_full_queue_drops_only_its_own_messages_and_logs_each_overflow(c
         for _ in range(110):
             broadcast(boxes, message)
             assert await boxes.receive("reader") is message
-        for _ in range(99):
-            assert await boxes.receive("stuck") is message
-    logged = [(each.levelname, each.channel_name, getattr(each, "dropped", None)) for each in caplog.records]
-    assert logged == [("ERROR", "stuck", None), ("WARNING", "stuck", 11)] * 2
+        with pytest.raises(ChannelFull):
+            await boxes.receive("stuck")
+    assert [(each.levelname, each.channel_name) for each in caplog.records] == [("ERROR", "stuck")] * 2
 
 
 async def test_a_drained_queue_has_its_whole_capacity_again(monkeypatch):
@@ -35,21 +35,15 @@ async def test_a_drained_queue_has_its_whole_capacity_again(monkeypatch):
     monkeypatch.setattr(mailboxes, "MAX_QUEUE_BYTES", 10_000)
     boxes = Mailboxes()
     boxes.join("g", "a")
-
-    async def overfill_and_drain():
-        for _ in range(1000):
+    for _ in range(2):
+        for _ in range(130):
             broadcast(boxes, b"0123456789")
-        received = 0
-        # The timeout ends the first receive that has to wait.
-        with suppress(TimeoutError):
-            async with asyncio.timeout(0):
-                while await boxes.receive("a"):
-                    received += 1
-        return received
-
-    capacity = await overfill_and_drain()
-    assert 0 < capacity < 1000
-    assert await overfill_and_drain() == capacity
+        for _ in range(130):
+            await boxes.receive("a")
+    for _ in range(140):
+        broadcast(boxes, b"0123456789")
+    with pytest.raises(ChannelFull):
+        await boxes.receive("a")
 
 
 async def test_a_cancelled_receive_loses_nothing():

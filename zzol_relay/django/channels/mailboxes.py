@@ -13,12 +13,13 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 import msgspec
+from channels.exceptions import ChannelFull
 
 from zzol_relay.app.adapters import forward_each, log
 from zzol_relay.base.redis.entry import Entry
 
 MAX_QUEUE_BYTES = 32 * 1024 * 1024
-"""Queue limit per socket. A full queue drops new messages. A group's queues share a single copy of each message."""
+"""Queue limit per socket. A full queue closes its socket. A group's queues share a single copy of each message."""
 _BYTES_PER_MESSAGE = 64
 """Memory overhead per queued message."""
 _EXPIRY_SECONDS = 60.0
@@ -66,22 +67,26 @@ class _Mailbox:
     messages: deque[bytes] = dataclasses.field(default_factory=deque)
     size: int = 0
     dropped: int = 0
-    """Number of messages dropped since the queue was last empty."""
+    """Number of messages dropped while unattended, since the queue was last empty."""
+    has_overflowed: bool = False
     waiters: set[asyncio.Future[None]] = dataclasses.field(default_factory=set)
     memberships: dict[str, int] = dataclasses.field(default_factory=dict)
 
     def put(self, message: bytes) -> None:
         size = len(message) + _BYTES_PER_MESSAGE
+        if self.has_overflowed:
+            return
         if self.size + size <= MAX_QUEUE_BYTES:
             self.messages.append(message)
             self.size += size
             return
-        self.dropped += 1
-        if self.dropped == 1:
-            log.error(
-                "a socket's queue is full, so it misses messages; its consumer or its client is stuck or too slow",
-                extra={"channel_name": self.name, "bytes": self.size},
-            )
+        log.error(
+            "a socket's queue is full, so the socket will be closed; its consumer or its client is stuck or too slow",
+            extra={"channel_name": self.name, "bytes": self.size},
+        )
+        self.has_overflowed = True
+        self.messages.clear()
+        self.size = 0
 
     def take(self) -> bytes:
         message = self.messages.popleft()
@@ -162,12 +167,18 @@ class Mailboxes:
         return 0 if mailbox is None else mailbox.memberships.get(group, 0)
 
     async def receive(self, name: str) -> bytes:
-        """Wait for the next message. Canceling this call never loses a message."""
+        """Wait for the next message. Canceling this call never loses a message.
+
+        Raise ``ChannelFull`` once after an overflow. That ends a Channels consumer, and the server closes its socket.
+        """
         while True:
             with self._lock:
                 mailbox = self._mailbox(name)
                 mailbox.used_at = time.monotonic()
                 mailbox.is_socket = mailbox.has_task()
+                if mailbox.has_overflowed:
+                    mailbox.has_overflowed = False
+                    raise ChannelFull(f"the queue of {name} was full, so its messages were dropped")
                 if mailbox.messages:
                     return mailbox.take()
                 waiter = asyncio.get_running_loop().create_future()
@@ -219,6 +230,7 @@ class Mailboxes:
                 mailbox.memberships.clear()
                 mailbox.messages.clear()
                 mailbox.size = 0
+                mailbox.has_overflowed = False
 
     def sweep(self) -> None:
         """Remove expired mailboxes and trim unattended ones, at most once per ``_SWEEP_INTERVAL_SECONDS``."""
