@@ -332,3 +332,27 @@ async def test_a_kick_does_not_wait_for_the_subscribe_that_it_withdraws(backend)
     answered.set()
     await until(lambda: not there.hub._directives._queues)
     assert (there.hub.members("room:A"), ann.data) == ((), [])
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+async def test_an_open_unblock_does_not_make_a_short_block_permanent(backend, store, monkeypatch, is_running):
+    served = await backend.serve()
+    await served.hub.block("eve")
+    caller = served.hub if is_running else served.relay.hub("room", tokens=TOKENS)
+    lifted_at = time.time_ns() // 1000
+
+    def wait_for_the_lock(*arguments):
+        time.sleep(0.2)
+        raise SQLAlchemyError("lock wait timeout")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(directives, "_ROW_TIMEOUT_SECONDS", 0.01)
+        patch.setattr(BlockStore, "write", wait_for_the_lock)
+        with pytest.raises(SQLAlchemyError):
+            await caller.block("eve", until=time.time() + 6)
+    assert served.hub._blocks.get("eve", "")
+    # The unblock commits, with the time of its statement.
+    served.hub._blocks.take([change.Change("eve", "", LIFTED, lifted_at, FOREVER)])
+    assert not served.hub._blocks.get("eve", "")
+    if not is_running:
+        caller._registry.close()

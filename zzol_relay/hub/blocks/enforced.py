@@ -184,8 +184,11 @@ class EnforcedBlocks:
         if known := self._rows.get((user, channel)):
             # The database's clock may be ahead of ours.
             at = max(at, known.at + 1)
-            if ends != LIFTED:
-                ends = max(ends, self._newest(known).ends)
+            newest = self._newest(known)
+            if LIFTED < ends < newest.ends:
+                # Repeat the longer block with its own time, or it would outrank an unblock that has yet to commit.
+                ends = newest.ends
+                at = newest.at + 1
         return Change(user, channel, ends, at, kept_until=end_of_copy(ends))
 
     def _row_time(self, user: str, channel: str) -> int:

@@ -96,7 +96,8 @@ if old then
   end
   local old_value = string.match(old, '\t(.*)')
   if known_at and old_at > known_at and end_of_block(old_value, old_ends) > end_of_block(value, ends) then
-    value, ends = old_value, math.max(ends, old_ends)
+    -- Keep its time too, or the longer block would outrank an unblock that has yet to commit.
+    value, ends, micros = old_value, math.max(ends, old_ends), old_at
   end
   micros = math.max(micros, old_at + 1)
   -- Keep a tombstone at least as long as the record it replaces, so that no hub can restore that record.
