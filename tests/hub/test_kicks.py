@@ -266,3 +266,14 @@ async def test_disconnect_keeps_some_and_refresh_moves_the_end(backend):
     assert [each.grant.expires for each in served.hub.clients if each.id == new.id] == [float("inf")]
     await served.hub.refresh(client=new.id, until=time.time() + 0.5)
     assert await new.closed() == 3005
+
+
+async def test_a_missed_unsubscribe_is_saved_before_it_is_confirmed(backend, redis_client, monkeypatch):
+    monkeypatch.setattr(directives, "CHECK_INTERVAL_SECONDS", 600)
+    here, there = await backend.serve(), await backend.serve()
+    phone = await there.peer("A")
+    phone.websocket.transport.pause_reading()
+    await here.hub.unsubscribe("room:A", "ann")
+    assert redis_client.exists("zzol:{hubs}:unconfirmed")
+    resuming = await (await backend.serve()).peer(like=phone)
+    assert (await resuming.subscribe())["code"] == 103

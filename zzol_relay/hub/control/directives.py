@@ -428,6 +428,9 @@ class Directives:
                     return
             # The sender raises an error if the confirmation doesn't arrive.
             with contextlib.suppress(BrokerError):
+                if directive.action == "unsubscribe":
+                    # If this hub died after confirming, a client that missed the directive could resume elsewhere.
+                    await self._unconfirmed.save(work, directive)
                 await self._registry.confirmations.confirm(directive.id, self._registry.hub_id)
 
         if directive.confirm:

@@ -23,7 +23,7 @@ import dataclasses
 import itertools
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import msgspec
 
@@ -37,6 +37,9 @@ RECORD_ACTION = "note"
 
 _PONG_TIMEOUT_SECONDS = 0.5
 """How long a pong may take before a record is stored."""
+_PROMPT_PONG_SECONDS = 0.1
+"""The same, if the caller of ``Hub.unsubscribe`` is waiting."""
+_POLL_SECONDS = 0.005
 _RECORD_TTL_SECONDS = 24 * 3600.0
 _MAX_CONCURRENT_WRITES = 500
 
@@ -130,6 +133,15 @@ class Unconfirmed:
             await asyncio.gather(*map(self._remove, list(itertools.islice(self._obsolete, _MAX_CONCURRENT_WRITES))))
         for batch in batched(late, _MAX_CONCURRENT_WRITES):
             await asyncio.gather(*itertools.starmap(self._store, batch))
+
+    async def save(self, clients: Iterable[Client], directive: Directive) -> None:
+        """Store the directive's records now, except for the clients that confirm it promptly."""
+        keys = [_record_key(client, directive) for client in clients]
+        pending = {key: self._awaited[key] for key in keys if key in self._awaited}
+        deadline = time.monotonic() + _PROMPT_PONG_SECONDS
+        while not all(each.confirmed for each in pending.values()) and time.monotonic() < deadline:
+            await asyncio.sleep(_POLL_SECONDS)
+        await asyncio.gather(*[self._store(key, each) for key, each in pending.items() if not each.confirmed])
 
     async def _store(self, record_key: tuple[str, str], awaited: _Awaited) -> None:
         record = awaited.record
