@@ -13,6 +13,7 @@ from zzol_relay import ConfigurationError
 from zzol_relay.hub import Limits
 from zzol_relay.hub.clients.lag_probes import ProbedClient
 from zzol_relay.hub.control.server_subscriptions import _buffering
+from zzol_relay.hub.stalls import StallGuard
 from zzol_relay.hub.wire.codecs import codec_of
 from zzol_relay.hub.wire.connection import Frames
 
@@ -32,7 +33,9 @@ class Link:
         self.round_trip = 0.05
         self.answers_pings = True
         self.received = []
-        self.client = ProbedClient("id", self, codec_of(binary=False), Limits(lag_seconds=0.25), Mock())
+        self.client = ProbedClient(
+            "id", self, codec_of(binary=False), Limits(lag_seconds=0.25), Mock(stall=StallGuard())
+        )
         self.client.connected = True
         self.client._schedule_backlog_retry = Mock()
         self._busy_until = 0.0

@@ -23,7 +23,8 @@ How an entry gets from Redis to the clients:
 
 ``control/`` implements server-side commands such as disconnecting a user, ``blocks/`` knows who is banned, and
 ``presence/`` tracks who is in each channel. ``statistics`` reports to the dashboard, and ``snapshots`` implements
-``Relay.snapshot``. SQL queries are in ``sql/``; Redis commands and scripts are in ``redis/``.
+``Relay.snapshot``. ``stalls`` holds back writes until a stalled hub has caught up with the commands.
+SQL queries are in ``sql/``; Redis commands and scripts are in ``redis/``.
 
 Design decisions:
 

@@ -166,6 +166,7 @@ class Hub:
             durable=context.durable_streams,
             rules=rules,
         )
+        self._stall = self._registry.stall = self._rooms.scheduler.stall
         self._presence = Presence(self._registry, self._clients, self._rooms, statistics.report, observe)
         self._visits = context.visits
         self._unconfirmed = Unconfirmed(self._registry.unconfirmed, self._registry.subscriptions)
@@ -273,6 +274,7 @@ class Hub:
             ("hub outbox", self._follow_database, CHECK_INTERVAL_SECONDS),
             ("hub presence", self._presence.wait_and_write, 0.0),
             ("hub announcements", functools.partial(self._presence.follow, self._directives.received), 0.0),
+            ("hub stalls", functools.partial(self._stall.recover, self._directives.execute_pending), 0.0),
             ("hub orders", self._directives.check, directives.CHECK_INTERVAL_SECONDS),
         ]
         if self._forwarder is not None:
@@ -284,6 +286,7 @@ class Hub:
         if self._serves_http:
             loops.append(("hub sessions", self._http_sessions.write, 0.0))
             loops.append(("hub inbox", self._http_sessions.read, 0.0))
+        self._stall.start()
         for name, step, interval in loops:
             self._start_loop(name, step, interval)
         return self
@@ -337,6 +340,7 @@ class Hub:
         await _try_to("save the positions of idle rooms", self._maintenance.record_quiet_rooms)
         for client in self.clients:
             client.close(CloseCode.SHUTDOWN, "the server restarts")
+        self._stall.stop()
         await self._rooms.stop()
         await self._calls.stop()
         await self._http_sessions.stop()

@@ -10,6 +10,8 @@ import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable
 
+from zzol_relay.hub.stalls import StallGuard
+
 Step = Callable[[], int]
 """A unit of work that returns its cost, roughly the number of bytes written. It must not raise."""
 
@@ -30,6 +32,7 @@ class HubScheduler:
 
     def __init__(self) -> None:
         self._queues: OrderedDict[str, deque[Step]] = OrderedDict()
+        self.stall = StallGuard()
         self._spent = 0
         self._scheduled = False
         self._at_end: list[Step] = []

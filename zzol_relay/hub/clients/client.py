@@ -166,7 +166,8 @@ class Client:
                 self.closed_with = code
             return
         if not abort:
-            self.flush()
+            drop_held_events(self)
+            self._flush()
             send_backlog(self)
         if not self.closed:
             self.closed_with = code
@@ -225,6 +226,7 @@ class Client:
         :meta private:
         """
         await self._scheduler.take(channel, size)
+        await self._scheduler.stall.wait()
         if self._has_space():
             return
         self._backpressure_lock = self._backpressure_lock or asyncio.Lock()
@@ -287,6 +289,12 @@ class Client:
         """
         if get_ident() != self._thread and self._loop.hand_over(self.flush):
             return 0
+        if self._queued and self._scheduler.stall.is_holding():
+            self._scheduler.stall.flush_later(self.flush)
+            return 0
+        return self._flush()
+
+    def _flush(self) -> int:
         queued = self._queued
         size = self._queued_bytes
         self._flush_is_due = False
@@ -399,6 +407,18 @@ def send_backlog(client: Client) -> None:
     max_buffered = client._limits.lag_bytes + client._backlog_allowance
     if client._backlog is not None and client.connection.buffered <= max_buffered:
         client._release_backlog(client._backlog)
+
+
+def drop_held_events(client: Client, channel_name: str | None = None) -> None:
+    """After a stall, drop the publications that are being held for one of the client's channels, or for all.
+
+    This is a function rather than a method to keep it out of the public API.
+    """
+    if client._scheduler.stall.is_holding():
+        client._queued = [
+            each for each in client._queued if not each.channel or channel_name not in (None, each.channel)
+        ]
+        client._queued_bytes = sum(len(each.wire) for each in client._queued)
 
 
 async def wait_to_leave(client: Client) -> None:

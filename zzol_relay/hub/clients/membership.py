@@ -262,6 +262,7 @@ class Membership:
         else:
             # Skip backpressure: nothing is sent before the connect reply, so the buffer can't drain yet.
             await self._rooms.scheduler.take(member.channel, size)
+            await self._rooms.scheduler.stall.wait()
 
     def _check_still_allowed(self, member: Member) -> None:
         if member.ended or member.client.closed:

@@ -24,4 +24,5 @@ These rules hold for any combination of calls and reconnects, on any hub. "Later
   It never puts an expiry on a client's own subscription or on one from a token.
 - **Earlier events arrive before a directive removes a client,** for up to ``kick_wait``. Later events don't, because
   the caller waits until every hub has confirmed the removal. A callback that the removal might wait for is exempt.
+  The caller doesn't wait for a hub whose heartbeat has expired, so ``hub/stalls.py`` makes that one skip both.
 """

@@ -28,7 +28,7 @@ from zzol_relay.base.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.telemetry import HubRefused, Observer
 from zzol_relay.hub.blocks.change import LIFTED, Change, User, check_future, user_text
-from zzol_relay.hub.clients.client import Client, Member, current_command
+from zzol_relay.hub.clients.client import Client, Member, current_command, drop_held_events
 from zzol_relay.hub.clients.membership import Membership
 from zzol_relay.hub.control.last_events import send_last_events
 from zzol_relay.hub.control.server_subscriptions import Options, ServerSubscriptions
@@ -106,6 +106,7 @@ class Directives:
         self._registry = registry
         self._clients = clients
         self._rooms = rooms
+        self._stall = rooms.scheduler.stall
         self._membership = membership
         self._subscriptions = subscriptions
         self._blocks = membership.blocks
@@ -311,16 +312,19 @@ class Directives:
             await self._send(directive, announce)
             return
         confirmations = self._registry.confirmations
-        hubs = await confirmations.confirming_hubs()
+        hubs = dict.fromkeys(self._own_hub(), "this hub") | await confirmations.confirming_hubs()
         timeout = self._limits.kick_wait + _CONFIRMATION_MARGIN_SECONDS
         deadline = time.monotonic() + timeout
         await self._send(msgspec.structs.replace(directive, confirm=True), announce)
-        silent = await confirmations.wait(directive.id, hubs, deadline)
+        silent = await confirmations.wait(directive.id, hubs, deadline, self._own_hub)
         if silent:
             names = ", ".join(sorted(hubs[hub] for hub in silent))
             raise BrokerUnavailableError(
                 f"the {directive.action} was sent, but these hubs didn't confirm it within {timeout:g} s: {names}"
             )
+
+    def _own_hub(self) -> set[str]:
+        return {self._registry.hub_id} if self._running_loop() else set()
 
     def _may_wait_for_caller(self, directive: Directive) -> bool:
         """Return whether the caller is a callback of a client that the directive removes, or that is connecting."""
@@ -398,6 +402,21 @@ class Directives:
                 # One failure must not drop the remaining directives.
                 _log.exception("a directive (control command) failed")
                 self._observe(HubRefused("internal"))
+
+    async def execute_pending(self) -> None:
+        """After a stall, wait until the directives that are in Redis have removed their clients."""
+        await self._registry.wait_for_directives()
+        # A client that is joining waits for the end of the stall, and has no events yet.
+        while removals := [
+            queue.removal
+            for client, queues in self._queues.items()
+            for channel, queue in queues.items()
+            if queue.removal and channel in client.members and client not in self._subscriptions.connecting
+        ]:
+            await asyncio.wait(removals)
+        for closing in tuple(self._closing.values()):
+            closing.cancel()
+        await asyncio.sleep(0)
 
     def _receive_one(self, directive: Directive | Disconnect) -> None:
         if isinstance(directive, Disconnect):
@@ -535,7 +554,8 @@ class Directives:
                 client.close(code, reason)
 
         if client not in self._closing:
-            if not client.members and client not in self._subscriptions.connecting:
+            has_no_events = not client.members and client not in self._subscriptions.connecting
+            if has_no_events or self._stall.is_holding():
                 client.close(code, reason)
                 return None
             # Stop accepting the client's inputs now, while its last events are still being delivered.
@@ -675,6 +695,7 @@ class Directives:
             if member is not None:
                 # The directive has ended the stored subscription already, and a later one may have stored another.
                 member.on_removed = None
+                drop_held_events(client, member.channel_name)
                 member.unsubscribe(_BLOCKED if directive.action == "block" else "")
         # Server-side subscriptions and blocks need no UnconfirmedRecord, because their tables are checked on reconnect.
         is_for_user = directive.action == "unsubscribe" and not directive.client
@@ -690,6 +711,9 @@ class Directives:
         connected = self._subscriptions.connecting.get(client)
         if connected is not None:
             await connected.wait()
+        if self._stall.is_holding():
+            # The caller may have stopped waiting for this hub, and have published more since.
+            return
         members = [member for member in client.members.values() if channel in (None, member.channel)]
         await send_last_events(self._rooms, client, members, self._limits.kick_wait)
 

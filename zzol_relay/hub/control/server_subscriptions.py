@@ -270,6 +270,8 @@ class ServerSubscriptions:
             with _buffering(client) as held:
                 async with asyncio.timeout(self._limits.command_timeout):
                     results, overflow = await self._enter_all(client, wanted, request)
+                    # Writes that are held after a stall would come before the reply.
+                    await self._rooms.scheduler.stall.wait()
         except BaseException:
             for member in tuple(client.members.values()):
                 member.end()

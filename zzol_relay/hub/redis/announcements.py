@@ -17,6 +17,7 @@ from msgspec import Struct
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import BrokerError
 from zzol_relay.base.events.client_info import ClientInfo
+from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.connections.async_client import Command
 from zzol_relay.base.redis.connections.errors import error_code
@@ -116,6 +117,8 @@ class _Cursor:
     table: str
     since: float
     position: bytes = b""
+    returned: bytes = b"0-0"
+    """The entry ID up to which ``read`` has returned the announcements."""
     clock_offset: float = 0.0
     """``time.monotonic()`` minus Redis's time, as of the last read. Overestimated by the reply's latency."""
     last_added: float = -math.inf
@@ -165,10 +168,15 @@ class AnnouncementReader:
         for cursor, entries in itertools.chain.from_iterable(reads):
             if self._cursors.get(cursor.table) is cursor:
                 for entry_id, fields in entries:
+                    cursor.returned = entry_id
                     news = self._decode_or_skip(cursor, entry_id, fields)
                     if news is not None:
                         found.append((_milliseconds(entry_id), news))
         return [news for _, news in sorted(found, key=operator.itemgetter(0))]
+
+    def has_returned(self, table: str, entry_id: bytes) -> bool:
+        returned = self._cursors[table].returned if table in self._cursors else b"0-0"
+        return entry_order(returned.decode()) >= entry_order(entry_id.decode())
 
     async def stop(self) -> None:
         await self._tasks.stop()
@@ -220,6 +228,7 @@ class AnnouncementReader:
             # If the last entry is in the future, the clock was set back, and entry IDs can't be used as timestamps.
             can_go_back = 0 < start <= _milliseconds(end) <= now
             cursor.position = b"%d-0" % start if can_go_back else end
+            cursor.returned = cursor.position
 
     def _decode_or_skip(self, cursor: _Cursor, entry_id: bytes, fields: Sequence[bytes]) -> Announcement | None:
         """Decode an entry, or log and skip it. The cursor has advanced, so raising would lose the rest of the batch."""

@@ -46,14 +46,19 @@ class Confirmations:
     async def confirm(self, directive_id: str, hub: str) -> None:
         await self._run(("SET", self._key(directive_id, hub), 1, "PX", _KEY_TTL_MS))
 
-    async def wait(self, directive_id: str, hubs: Collection[str], deadline: float) -> list[str]:
-        """Wait until each hub has confirmed, stopped or died. Return those that haven't at ``deadline``."""
+    async def wait(
+        self, directive_id: str, hubs: Collection[str], deadline: float, own: Callable[[], set[str]]
+    ) -> list[str]:
+        """Wait until each hub has confirmed, stopped or died. Return those that haven't at ``deadline``.
+
+        ``own`` returns the hubs that are known to be running, whatever their heartbeat says.
+        """
         waiting = list(hubs)
         pause = _MIN_POLL_SECONDS
         while waiting:
             reads = [("GET", self._key(directive_id, hub)) for hub in waiting]
             now, listed, *confirmed = await self._run(*read_hubs(self._main), *reads)
-            alive = alive_hubs(now, listed)
+            alive = alive_hubs(now, listed) | own()
             waiting = [hub for hub, is_done in zip(waiting, confirmed, strict=True) if not is_done and hub in alive]
             if not waiting or time.monotonic() >= deadline:
                 break

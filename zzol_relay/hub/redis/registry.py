@@ -17,6 +17,7 @@ import msgspec
 from msgspec import Struct
 
 from zzol_relay.base.config.settings import Settings
+from zzol_relay.base.errors import BrokerError
 from zzol_relay.base.events.client_info import ClientInfo
 from zzol_relay.base.redis.connections.async_client import Command
 from zzol_relay.base.redis.connections.node_clients import NodeClients, NodeTasks
@@ -43,6 +44,7 @@ from zzol_relay.hub.redis.member_table import (
     read_layouts,
 )
 from zzol_relay.hub.redis.user_table import UserTable
+from zzol_relay.hub.stalls import POLL_SECONDS, StallGuard
 
 _WEBSOCKET = "websocket"
 
@@ -107,6 +109,8 @@ class HubRegistry:
 
     def __init__(self, settings: Settings, *, announces: bool, silent: Collection[str] = ()) -> None:
         self.announces = announces
+        self.stall = StallGuard()
+        """Is told about each attempt at a heartbeat."""
         self._silent = silent
         self.prefix = settings.key_prefix
         # Use separate connections: client queries must not delay the heartbeat, and announcements use blocking reads.
@@ -168,6 +172,14 @@ class HubRegistry:
 
         ``shards`` maps each of this hub's streams to its current shard count. After an error, the next call retries.
         """
+        began = time.monotonic()
+        try:
+            await self._write_all(shards, report_if_due)
+        except BrokerError:
+            self.stall.on_heartbeat(began, is_written=False)
+            raise
+
+    async def _write_all(self, shards: Mapping[str, int], report_if_due: Callable[[], HubReport | None]) -> None:
         more = True
         failure: BaseException | None = None
         while more:
@@ -217,6 +229,7 @@ class HubRegistry:
         tables = [self._tables[key] for key in keys if key in self._tables and key not in self._writing]
         mine = {table.key for table in tables}
         self._writing |= mine
+        began = time.monotonic()
         try:
             needs_resync = [table for table in tables if table.needs_resync]
             if needs_resync:
@@ -235,6 +248,7 @@ class HubRegistry:
         finally:
             self._writing -= mine
         if reads:
+            self.stall.on_heartbeat(began, is_written=True)
             self._record_other_hubs(*replies[len(tables) :])
         return any(again) or any(more for _, more in writes)
 
@@ -359,6 +373,12 @@ class HubRegistry:
                     if table.members and table.layout and table.layout.stream not in self._silent
                 } | tables
         return await self._news.read(tables)
+
+    async def wait_for_directives(self) -> None:
+        """Wait until ``news`` has returned every directive that Redis has now."""
+        (last,) = await self.run_at_main(("XREVRANGE", f"{self._main.key}:news", "+", "-", "COUNT", 1))
+        while last and not self._news.has_returned(self._main.key, last[0][0]):
+            await asyncio.sleep(POLL_SECONDS)
 
     async def run_at_main(self, *commands: Command) -> list[Any]:
         return await self._reader.run_at(self._main.key, *commands)

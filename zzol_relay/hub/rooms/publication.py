@@ -164,7 +164,9 @@ def pushes(codec: Codec, channel: str, publications: Sequence[Publication], user
             messages.append(codec.push(channel, each.data, each.offset, each.tags))
         else:
             messages.append(codec.encode({"push": {"channel": channel, "pub": each.as_reply(codec.binary, user)}}))
-    return Frames(messages, codec.binary, kinds)
+    frames = Frames(messages, codec.binary, kinds)
+    frames.channel = channel
+    return frames
 
 
 def after_sequence(publications: Sequence[Publication], sequence: int) -> list[Publication]:

@@ -281,6 +281,7 @@ class Rooms:
         return publication
 
     def _on_entries(self, key: str, entries: Sequence[Entry]) -> None:
+        self.scheduler.stall.on_redis_reached()
         shard = self._shards[key]
         by_room: dict[Room, list[Entry]] = {}
         for entry in entries:

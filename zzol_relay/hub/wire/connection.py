@@ -29,12 +29,14 @@ class Frames:
         wire (bytes): The messages as raw WebSocket frames, for connections that use no extensions.
     """
 
-    __slots__ = ("binary", "kinds", "messages", "wire")
+    __slots__ = ("binary", "channel", "kinds", "messages", "wire")
 
     def __init__(self, messages: Sequence[bytes], binary: bool = False, kinds: Mapping[int, Hashable] = {}) -> None:
         self.messages = messages
         self.binary = binary
         self.kinds = kinds
+        # If the messages are publications, their channel as the client names it.
+        self.channel = ""
         self.wire = b"".join([_header(len(message), binary) + message for message in messages])
 
 
@@ -50,6 +52,7 @@ def join_frames(parts: Sequence[Frames]) -> Frames:
     joined.messages = messages
     joined.binary = parts[0].binary
     joined.kinds = kinds
+    joined.channel = ""
     joined.wire = b"".join([part.wire for part in parts])
     return joined
 

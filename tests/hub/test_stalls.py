@@ -1,0 +1,71 @@
+"""A hub whose heartbeat has expired reads its directives before it delivers anything."""
+
+import asyncio
+import contextlib
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.support.directives import Backend, player
+from tests.support.waiting import until
+from zzol_relay.hub.redis import member_table
+from zzol_relay.hub.rooms.stream_room import StreamRoom
+
+pytestmark = pytest.mark.extended
+
+HUBS = "zzol:{hubs}"
+CHANNELS = ["room:A", "log:A"]
+
+
+@pytest.fixture
+async def backend(sqlite_engine, make_relay, serve, monkeypatch):
+    monkeypatch.setattr(member_table, "LIFETIME_SECONDS", 1.5)
+    async with contextlib.AsyncExitStack() as exits:
+        yield Backend(sqlite_engine, make_relay, serve, exits)
+
+
+@pytest.mark.regular
+async def test_users_that_were_removed_during_a_stall_get_no_later_event(backend):
+    served = await backend.serve(kick_wait=30)
+    a, b, c, d, stays = [await player(served, user, channels=CHANNELS) for user in "abcde"]
+
+    async def on_another_server():
+        caller = backend.relay.hub("room", "log", tokens=None)
+        await asyncio.gather(
+            caller.disconnect("a"), caller.block("b"), caller.unsubscribe("room:A", "c"), caller.block("d", "log:A")
+        )
+        caller._registry.close()
+        for channel in CHANNELS:
+            backend.record(channel, "after")
+
+    with ThreadPoolExecutor() as thread:
+        # This stalls the hub's event loop until the calls have given the hub up.
+        thread.submit(asyncio.run, on_another_server()).result()
+    await stays.has("after", "after")
+    assert [await a.closed(), await b.closed()] == [3503, 3503]
+    for peer in (c, d):
+        assert "unsubscribe" in await peer.push()
+        await until(lambda peer=peer: peer.data)
+    assert [a.got, b.got, c.got, d.got] == [{}, {}, {"log:A": ["after"]}, {"room:A": ["after"]}]
+
+
+async def test_a_call_waits_for_its_own_hub_although_that_looks_dead(backend, redis_client, monkeypatch):
+    monkeypatch.setattr(StreamRoom, "send_last_events", lambda room, member: asyncio.sleep(1.5))
+    served = await backend.serve(kick_wait=30)
+    await player(served, channels=["room:A"])
+    redis_client.delete(f"{HUBS}:reports")
+    await served.hub.disconnect("ann")
+    assert all(client.closed for client in served.hub.clients)
+
+
+async def test_delivery_continues_while_redis_refuses_writes(backend, redis_client):
+    served = await backend.serve()
+    ann = await player(served, channels=CHANNELS)
+    redis_client.config_set("min-replicas-to-write", 1)
+    try:
+        time.sleep(2)
+        backend.record("log:A", "from the outbox", send=False)
+        await ann.has("from the outbox")
+    finally:
+        redis_client.config_set("min-replicas-to-write", 0)
