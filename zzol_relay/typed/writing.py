@@ -14,7 +14,7 @@ import orjson
 from zzol_relay.base.errors import EventError, InvalidEventError
 from zzol_relay.base.events.data import EncodedData, JsonText, encode_data
 from zzol_relay.base.events.pydantic_models import check_dump
-from zzol_relay.base.events.unencodable import unencodable
+from zzol_relay.base.events.unencodable import is_database_error, unencodable
 from zzol_relay.typed.data_type import DataType
 from zzol_relay.typed.instances import Conversion
 from zzol_relay.typed.partial_updates import without_omitted
@@ -24,8 +24,6 @@ from zzol_relay.typed.rows import is_mapped
 
 _NAIVE_TIME = re.compile(rb':\d\d(?:\.\d+)?"')
 _TOO_DEEP = re.compile("Circular reference detected|serialization depth exceeded")
-_DATABASE_ERRORS = frozenset({"DBAPIError", "DatabaseError", "InterfaceError"})
-"""The base classes of failed statements in SQLAlchemy, Django and the drivers."""
 
 
 def write(data_type: DataType, data: object) -> bytes:
@@ -37,8 +35,7 @@ def write(data_type: DataType, data: object) -> bytes:
     except data_type.validation_error as error:
         refusal = data_type.convert_error(error)
     except Exception as error:
-        # Loading a row's attribute can fail with a deadlock, and the caller must know that its transaction has ended.
-        if any(cls.__name__ in _DATABASE_ERRORS for cls in type(error).__mro__):
+        if is_database_error(error):
             raise
         refusal = unencodable(f"does not fit {data_type.name}: {_cause(error)}")
     # Raise outside the except block to avoid chaining the original exception, which may contain values.

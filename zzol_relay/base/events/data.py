@@ -24,8 +24,6 @@ from typing import Any
 
 import msgspec
 import orjson
-from sqlalchemy.exc import DBAPIError, SQLAlchemyError
-from sqlalchemy.orm import InstanceState
 
 from zzol_relay.base.errors import InvalidEventError, PayloadTooLargeError
 from zzol_relay.base.events.pydantic_models import (
@@ -35,7 +33,7 @@ from zzol_relay.base.events.pydantic_models import (
     is_model,
     is_pydantic_dataclass,
 )
-from zzol_relay.base.events.unencodable import unencodable
+from zzol_relay.base.events.unencodable import is_database_error, unencodable
 
 _MAX_DEPTH = 254
 """The deepest nesting that orjson can encode."""
@@ -255,16 +253,16 @@ def _public_fields(dataclass: Any) -> object:
     return fields | _unloaded_columns(dataclass, state) if state and state.has_identity else fields
 
 
-def _unloaded_columns(row: object, state: InstanceState[Any]) -> dict[str, object]:
+def _unloaded_columns(row: object, state: Any) -> dict[str, object]:
     """Load the columns that a SQLAlchemy row's ``__dict__`` lacks after a flush or a commit."""
     # A column that the mapping or the query defers may be secret. The query's are in ``callables``.
     columns = [each.key for each in state.mapper.column_attrs if not each.deferred and each.key not in state.callables]
     names = [name for name in columns if name not in vars(row) and not name.startswith("_")]
     try:
         return {name: getattr(row, name) for name in names}
-    except DBAPIError:
-        raise
-    except SQLAlchemyError:
+    except Exception as error:
+        if is_database_error(error):
+            raise
         what = f"{type(row).__name__} has no value for {', '.join(names)}"
         raise unencodable(f"{what}; after a commit or a flush, call session.refresh() on it first") from None
 
@@ -279,8 +277,7 @@ def _encode_converted(data: object, error: BaseException) -> bytes:
             return orjson.dumps(_converted(data), _encode_other, _OPTIONS)
         except (orjson.JSONEncodeError, RecursionError) as second:
             error = second
-    # Loading a row's columns can fail with a deadlock, and the caller must know that its transaction has ended.
-    if isinstance(error.__cause__, InvalidEventError | DBAPIError):
+    if error.__cause__ and (isinstance(error.__cause__, InvalidEventError) or is_database_error(error.__cause__)):
         raise error.__cause__ from None
     if "Recursion limit" in str(error) or isinstance(error, RecursionError):
         reason = f"not JSON: {error}. {_CYCLE_ADVICE}"

@@ -9,6 +9,8 @@ from __future__ import annotations
 from zzol_relay.base.errors import InvalidEventError
 
 _MARK = "_is_unencodable"
+_DATABASE_ERRORS = frozenset({"DBAPIError", "DatabaseError", "InterfaceError"})
+"""The base classes of failed statements in SQLAlchemy, Django and the drivers."""
 
 
 def unencodable(reason: str) -> InvalidEventError:
@@ -21,3 +23,11 @@ def unencodable(reason: str) -> InvalidEventError:
 def is_unencodable(error: InvalidEventError) -> bool:
     """Return whether ``unencodable`` created the error."""
     return hasattr(error, _MARK)
+
+
+def is_database_error(error: BaseException) -> bool:
+    """Return whether reading a row's attribute ran a statement that failed.
+
+    Pass such an error on. It may be a deadlock, and the caller must know that its transaction has ended.
+    """
+    return any(cls.__name__ in _DATABASE_ERRORS for cls in type(error).__mro__)
