@@ -6,6 +6,9 @@ To run other seeds, give one number or an inclusive range::
 
 A seed fixes the kind of stream, the number of hubs, the events and the joins, but not the timing. Each event's data is
 its index in the channel, and the channel's state is the list of those indexes, so a state also shows their order.
+
+The second test mixes outdated states with trimming. The state and the events after it must add up to the truth, unless
+the client is told that they don't.
 """
 
 import asyncio
@@ -15,12 +18,17 @@ import json
 import random
 
 import pytest
+from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
 
+from tests.support.databases import ON_ONE_DATABASE
+from tests.support.hub import NEIGHBOUR, add, key
+from tests.support.outbox import execute
 from tests.support.selection import seeds
+from tests.support.site import Site
 from tests.support.waiting import until
-from zzol_relay import Stream
-from zzol_relay.hub import Rules, Snapshot
+from zzol_relay import RecordingError, Stream
+from zzol_relay.hub import Backend, Rules, Snapshot
 
 USUAL_SEEDS = (8, 1, 2, 5)
 """Between them, these cover both kinds of stream with one hub and with two."""
@@ -168,3 +176,98 @@ async def test_a_join_has_no_gap(seed, sqlite_engine, make_relay, serve):
             await writing
         for user, join in joins.items():
             await run.check(user, *join)
+
+
+class OutdatedStates:
+    """One channel's goals, and the states that a cache or a backend has kept of them."""
+
+    def __init__(self, seed, engine, make_relay, redis_client):
+        self.random = random.Random(seed)
+        self.durable = bool(seed & 1)
+        self.engine = create_engine(engine.url, isolation_level="READ COMMITTED" if seed & 2 else "REPEATABLE READ")
+        streams = [Stream(name="room", shards=2, durable=self.durable)]
+        self.new_relay = lambda: make_relay(self.engine, streams, start=False, mode="polling")
+        self.writer = self.new_relay()
+        self.writer.run_once()
+        self.redis = redis_client
+        self.goals = []
+        self.trimmed = 0
+        """How many goals Redis no longer has."""
+        self.states = []
+
+    def score(self):
+        self.goals.append(len(self.goals))
+        with self.writer.begin(self.engine) as connection:
+            connection.execute(text("INSERT INTO goal VALUES (:n)"), {"n": self.goals[-1]})
+            self.writer.record(connection, CHANNEL, "scored", self.goals[-1])
+        self.writer.run_once()
+
+    def trim(self):
+        add(self.redis, NEIGHBOUR, 1, 2)
+        self.redis.xtrim(key("A"), maxlen=1, approximate=False)
+        self.trimmed = len(self.goals)
+
+    def read(self, session):
+        return session.scalars(text("SELECT n FROM goal ORDER BY n")).all()
+
+    async def keep_states(self, hub):
+        snapshot = await self.writer.snapshot(CHANNEL, self.read)
+        (end,) = add(self.redis, NEIGHBOUR, 0)
+        page = await hub.history(CHANNEL)
+        backends = {"data": snapshot.data, "offset": page["offset"], "epoch": page["epoch"]}
+        self.states += [snapshot, Snapshot(snapshot.data, end), backends]
+        if self.durable:
+            is_late = self.random.random() < 0.3
+            with Session(self.engine) as session, contextlib.suppress(RecordingError):
+                first = self.read(session) if is_late else self.writer.position(session, CHANNEL)
+                self.score()
+                second = self.writer.position(session, CHANNEL) if is_late else self.read(session)
+                state, position = (first, second) if is_late else (second, first)
+                self.states.append({"data": state, **position._asdict()})
+
+
+@ON_ONE_DATABASE
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", seeds((0, 1, 2, 3)))
+async def test_an_outdated_state_adds_up_or_is_refused(seed, engine, relay_tables, make_relay, redis_client, serve):
+    execute(engine, "CREATE TABLE goal (n INT PRIMARY KEY)")
+    run = OutdatedStates(seed, engine, make_relay, redis_client)
+    state = None
+    async with contextlib.AsyncExitStack() as exits:
+        exits.callback(run.engine.dispose)
+        site = await exits.enter_async_context(Site().running())
+        backend = Backend(secret="s" * 20, subscribe=site.url("subscribe"), timeout=20)
+        relays = [run.new_relay(), run.new_relay()]
+        for relay in (run.writer, *relays):
+            exits.push_async_exit(relay)
+        with_cache = await serve(relay=relays[0], snapshot=lambda member: state)
+        rules = {"room": Rules(subscribe="backend")}
+        with_backend = await serve(relay=relays[1], backend=backend, rules=rules, command_timeout=60)
+        await run.keep_states(with_cache.hub)
+        joined = []
+        for number in range(20):
+            step = run.random.choice(("score", "score", "trim", "keep"))
+            if step == "keep":
+                await run.keep_states(with_cache.hub)
+            else:
+                getattr(run, step)()
+            # Don't trim an event before the hubs' readers have it, which would make their clients resubscribe.
+            for server in (with_cache, with_backend):
+                await server.hub.history(CHANNEL)
+            state = run.random.choice(run.states[-8:])
+            is_cached = isinstance(state, Snapshot)
+            site.answers["subscribe"] = {"result": None if is_cached else state}
+            server = with_cache if is_cached else with_backend
+            peer = await server.peer(user=str(number))
+            reply = await peer.subscribe()
+            if "code" in reply:
+                included = len(state.data if is_cached else state["data"])
+                assert reply["temporary"], reply
+                assert not run.durable, reply
+                assert included < run.trimmed, reply
+            else:
+                joined.append((peer, reply["data"]))
+                await peer.has(*run.goals[len(reply["data"]) :])
+        assert joined
+        for peer, initial in joined:
+            await until(lambda peer=peer, initial=initial: initial + peer.data == run.goals or peer.pushes)
