@@ -1,7 +1,7 @@
 """The guild of docs/clients/rules.md admits only its members, beside their personal channels."""
 
 import pytest
-from sqlalchemy import Column, String
+from sqlalchemy import Column, Integer, String
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import declarative_base
 from websockets.asyncio.server import serve
@@ -17,6 +17,7 @@ class Membership(declarative_base()):
     __tablename__ = "membership"
     guild = Column(String(20), primary_key=True)
     user = Column(String(20), primary_key=True)
+    start_offset = Column(Integer)
 
 
 async def test_a_guild_admits_its_members_until_they_are_expelled(page, engine, relay_tables, redis_server):
@@ -24,18 +25,22 @@ async def test_a_guild_admits_its_members_until_they_are_expelled(page, engine, 
     async_engine = create_async_engine(engine.url.set(drivername="mysql+asyncmy"))
     sessions = async_sessionmaker(async_engine)
     rules = page("clients/rules.md")
-    relay = Relay(async_engine, [Stream("guild"), Stream("user")], redis_url=redis_server.url)
+    relay = Relay(async_engine, [Stream("guild", durable=True), Stream("user")], redis_url=redis_server.url)
     rules.names |= {"relay": relay, "sessions": sessions, "tokens": TOKENS, "Membership": Membership, "Rules": Rules}
     await rules.run()
     hub = rules.names["hub"]
-    async with sessions.begin() as session:
-        session.add(Membership(guild="red", user="ann"))
 
     async with relay, hub, serve(hub.websocket_handler, "127.0.0.1", 0, **hub.websocket_options) as server:
+        async with sessions.begin() as session:
+            await relay.arecord(session, "guild:red", "said", "before")
+        async with sessions.begin() as session:
+            await rules.names["enroll"](session, "red", "ann")
+            await relay.arecord(session, "guild:red", "said", "welcome")
         ann = await Peer.open(f"ws://127.0.0.1:{server.sockets[0].getsockname()[1]}/")
         connected = await ann.ask("connect", token=TOKENS.issue("ann"))
         assert list(connected["subs"]) == ["user:#ann"]
-        assert "epoch" in await ann.ask("subscribe", channel="guild:red")
+        assert "epoch" in await ann.ask("subscribe", channel="guild:red", recover=True, offset=0)
+        await ann.has("welcome")
         for channel in ("guild:blue", "user:#bob", "user:bob"):
             assert (await ann.ask("subscribe", channel=channel))["code"] == 103
 

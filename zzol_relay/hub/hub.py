@@ -61,7 +61,7 @@ from zzol_relay.hub.overload.watch import Overload
 from zzol_relay.hub.presence.presence import Presence, PresenceListener
 from zzol_relay.hub.private_data.per_user_validation import PerUserValidator
 from zzol_relay.hub.redis.registry import HubRegistry
-from zzol_relay.hub.rooms.positions import offset_of
+from zzol_relay.hub.rooms.positions import check_start_offset_applies, checked_start_offset, offset_of
 from zzol_relay.hub.rooms.publication import Publication, Renderer, publication_in
 from zzol_relay.hub.rooms.rooms import Rooms
 from zzol_relay.hub.rules import Rulebook
@@ -786,6 +786,7 @@ class Hub:
         data: Any = None,
         since: tuple[int, str] | None = None,
         until: Moment | None = None,
+        start_offset: int = 0,
     ) -> None:
         """Subscribe a user's current connections, or a single connection, on all servers.
 
@@ -808,6 +809,7 @@ class Hub:
             data: Initial data to send with the subscription, unless a snapshot replaces it.
             since: Send the events after this offset and epoch, instead of those after this call.
             until: When the subscription ends, as a Unix time or a timezone-aware time.
+            start_offset: See ``Member.start_offset``. Only for durable streams.
 
         Raises:
             RefusedError: The hub does not serve the channel, a rule denies the user access, the user is blocked in this
@@ -818,12 +820,17 @@ class Hub:
 
         async def position() -> tuple[int, str]:
             now = await self.history(channel)
+            if start_offset:
+                end = await self._rooms.durable.position(self._rules.channel(channel))
+                check_start_offset_applies(start_offset, self._rules.channel(channel), end[0] if end else None)
             if since:
                 return since[0], since[1] or now["epoch"]
             return now["offset"], now["epoch"]
 
         from_start = bool(since and since[0] == 0 and not since[1])
-        options = Options(info, data, self._expiry(until), from_start=from_start)
+        options = Options(
+            info, data, self._expiry(until), from_start=from_start, start_offset=checked_start_offset(start_offset)
+        )
         await self._directives.subscribe(channel, user, client, options, position)
 
     async def unsubscribe(self, channel: str, user: User | None = None, client: str | None = None) -> None:

@@ -67,6 +67,7 @@ class Subscribe(Unsubscribe, kw_only=True):
     info: Any = None
     data: msgspec.Raw = msgspec.Raw(b"null")
     recover_since: GivenPosition | None = None
+    start_offset: int | None = None
     expire_at: float | None = None
 
 
@@ -138,6 +139,7 @@ class ClientCalls:
             data=None if data == b"null" else data,
             since=None if request.recover_since is None else request.recover_since.pair,
             until=request.expire_at,
+            start_offset=request.start_offset or 0,
         )
         return await _done(directive)
 

@@ -84,6 +84,7 @@ class _Connected(_Admission):
 class _Subscribed(_Admission):
     offset: Annotated[int, Meta(ge=0, lt=1 << 53)] | None = None
     epoch: str | None = None
+    start_offset: Annotated[int, Meta(ge=0, lt=1 << 53)] | None = None
 
 
 _RESULTS = {"connect": _Connected, "subscribe": _Subscribed, "publish": _Published, "rpc": _Result}
@@ -170,6 +171,7 @@ class BackendCalls:
                 member.user, member.channel, expires=self._expires(result), info=result.shown_info
             )
             member.take_grant(member.grant)
+            member.start_offset = result.start_offset or 0
             start = result.for_member(member)
             if start:
                 self._per_user_validator.check_snapshot(member.channel, result.b64data or bytes(result.data))

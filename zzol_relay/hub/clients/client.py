@@ -30,6 +30,7 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.hub.auth.tokens import Grant
 from zzol_relay.hub.commands.refusals import HANDSHAKE_TIMED_OUT, Closing
 from zzol_relay.hub.limits import Limits
+from zzol_relay.hub.rooms.positions import checked_start_offset
 from zzol_relay.hub.rooms.publication import Publication, publication_in, pushes
 from zzol_relay.hub.rooms.repairs import StateOrigin, filter_unseen
 from zzol_relay.hub.rules import Rules
@@ -495,6 +496,7 @@ class Member:
         # Whether the member has published since its last history request in this channel.
         self.has_published = False
         self._state = StateOrigin.OWN
+        self._start_offset = 0
         self.ended = False
         self._on_end = on_end
 
@@ -519,6 +521,18 @@ class Member:
     def sender(self) -> ClientInfo:
         """The member's identity, for use as ``Event.sender``."""
         return ClientInfo(self.client.id, self.user, self.client.info, self.grant and self.grant.info)
+
+    @property
+    def start_offset(self) -> int:
+        """The offset at which the user's membership of a durable channel began. Set it in your ``subscribe`` callback.
+
+        For this member, the events up to that offset count as deleted. If it is set several times, the highest applies.
+        """
+        return self._start_offset
+
+    @start_offset.setter
+    def start_offset(self, offset: int) -> None:
+        self._start_offset = max(self._start_offset, checked_start_offset(offset))
 
     @property
     def subscribed(self) -> bool:

@@ -167,6 +167,7 @@ class Commands:
             rules=rules,
             channel_name=name,
         )
+        member.start_offset = self._server_subscriptions.start_offset_of(member)
         await self._membership.enter(member, request, lambda result: send_reply(result | _expiry(grant)))
 
     async def sub_refresh(self, client: Client, request: Request, send_reply: SendReply) -> None:
@@ -267,7 +268,10 @@ class Commands:
                 client.has_published = False
                 with suppress(BrokerError):
                     await room.reach_end()
-            read = functools.partial(room.history, protobuf=client.codec.binary, user=member.user)
+            start_offset = max(member.start_offset, self._server_subscriptions.start_offset_of(member))
+            read = functools.partial(
+                room.history, protobuf=client.codec.binary, user=member.user, start_offset=start_offset
+            )
             send_reply(await read(request.limit, since, request.reverse, client.wait_for_turn))
 
     async def _roster(self, client: Client, request: Request) -> Roster:

@@ -178,7 +178,11 @@ class Directives:
         entry = await shard.read_end() if shard.stream in self._rooms.durable else ""
         present = self._subscriptions.stored_options(user, directive.channel)
         subscription_id = present.id if present else directive.id
-        kept = Options(info=msgspec.json.decode(info), expires=options.expires, id=subscription_id)
+        # A call that only renews the subscription must not reveal the earlier events.
+        start_offset = max(options.start_offset, present.start_offset if present else 0)
+        kept = Options(
+            info=msgspec.json.decode(info), expires=options.expires, id=subscription_id, start_offset=start_offset
+        )
         directive = msgspec.structs.replace(
             directive,
             name=name,
@@ -189,6 +193,7 @@ class Directives:
             epoch=epoch,
             from_start=options.from_start,
             entry=entry,
+            start_offset=start_offset,
         )
         until = min(time.time() + _DAY_SECONDS, options.expires or math.inf)
         store = functools.partial(self._subscription_table.put, value=msgspec.json.encode(kept), until=until)
@@ -662,6 +667,7 @@ class Directives:
             by_directive=True,
             from_start=directive.from_start,
             entry=directive.entry,
+            start_offset=directive.start_offset,
         )
         # Fall back to the full channel name if this hub's default stream differs from the sender's.
         name_fits = self._rooms.rules.channel(directive.name) == directive.channel
@@ -669,6 +675,7 @@ class Directives:
         present = client.members.get(directive.channel)
         if present is not None:
             self._subscriptions.renew(present, directive.expires)
+            present.start_offset = directive.start_offset
         queue = self._queues[client][directive.channel]
         add = functools.partial(
             self._subscriptions.add, client, name, options, directive.offset, directive.epoch, queue.ends_subscription

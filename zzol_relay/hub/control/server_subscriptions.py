@@ -66,6 +66,7 @@ class Options(msgspec.Struct, frozen=True, omit_defaults=True):
     data: Any = None
     expires: float = 0.0
     id: str = ""
+    start_offset: int = 0
     by_directive: bool = False
     by_token: bool = False
     from_start: bool = False
@@ -230,6 +231,12 @@ class ServerSubscriptions:
         options = msgspec.json.decode(stored, type=Options)
         return None if options.has_expired else options
 
+    def start_offset_of(self, member: Member) -> int:
+        """Return the ``start_offset`` of the user's stored subscription, which also binds their other ones, or 0."""
+        stored = self.stored_options(member.user, member.channel)
+        is_durable = member.channel.partition(":")[0] in self._rooms.durable
+        return stored.start_offset if stored is not None and is_durable else 0
+
     def _has_ended(self, client: Client, name: str, options: Options) -> bool:
         """Return whether a subscription has expired, or was read from the table and has since been removed."""
         is_from_table = bool(options.id)
@@ -376,6 +383,8 @@ class ServerSubscriptions:
         member.by_server = True
         member.by_token = options.by_token
         member.direct_after = options.entry
+        if channel.partition(":")[0] in self._rooms.durable:
+            member.start_offset = max(options.start_offset, self.start_offset_of(member))
         member.server_grant = grant
         member.on_removed = self.on_removed
         if options.by_directive:

@@ -4,7 +4,8 @@ These functions may raise ``RefusedError``, or ``BrokerUnavailableError`` if the
 
 A *durable room* is a channel on this server whose history (its *log*) is in the outbox. In this module, a client's
 offset or position is the sequence number of its last event, whereas an *entry ID* is a position in Redis. ``last`` is
-the highest committed sequence number, which may be above the room's head.
+the highest committed sequence number, which may be above the room's head. A ``start_offset`` is the member's: the
+events up to it count as deleted.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class RoomWithLog(Protocol):
 
 
 async def missed_since(
-    room: RoomWithLog, offset: int, epoch: str, *, by_directive: bool = False
+    room: RoomWithLog, offset: int, epoch: str, start_offset: int = 0, *, by_directive: bool = False
 ) -> LogPage | Literal["epoch", "future", "deleted", "far"]:
     """Return the first page of events that a client missed, or the reason it can't recover all of them.
 
@@ -64,6 +65,8 @@ async def missed_since(
         return "epoch"
     if not await _exists(room, offset):
         return "future"
+    if offset < start_offset:
+        return "deleted"
     if not by_directive and offset < _min_allowed_offset(room):
         return "far"
     page = await room.log.after(offset)
@@ -72,14 +75,14 @@ async def missed_since(
     return page if await room.log.is_intact_after(page.until) else "deleted"
 
 
-async def oldest_position(room: RoomWithLog, *, by_directive: bool = False) -> int:
+async def oldest_position(room: RoomWithLog, start_offset: int, *, by_directive: bool = False) -> int:
     """Return the earliest allowed offset with no hole after it: 500, if events 1, 2 and 500 were deleted.
 
     A client that requests all events starts here when ``missed_since`` refuses it. Any new limit on how far back a
     client may go must also be applied here, or such a client would bypass it.
     """
     log = room.log
-    oldest = 0 if by_directive else _min_allowed_offset(room)
+    oldest = max(start_offset, 0 if by_directive else _min_allowed_offset(room))
     position = oldest
     while True:
         page = await log.after(position)
@@ -104,18 +107,19 @@ async def position_of(room: RoomWithLog, snapshot: Snapshot, at_request: Moment)
     return position
 
 
-async def position_of_backend_state(room: RoomWithLog, backend_state: BackendState) -> int:
+async def position_of_backend_state(room: RoomWithLog, backend_state: BackendState, start_offset: int) -> int:
     """Return the last sequence number included in the backend's state, defaulting to the head before the call."""
     if backend_state.offset is None:
-        return backend_state.at_request.head
-    if backend_state.epoch not in ("", room.epoch) or not await _can_begin_at(room, backend_state.offset):
+        return max(backend_state.at_request.head, start_offset)
+    offset = backend_state.offset if backend_state.reply_fields else max(backend_state.offset, start_offset)
+    if backend_state.epoch not in ("", room.epoch) or not await _can_begin_at(room, offset):
         fix = "make the backend return the offset and epoch that it gets from zzol_position"
         _log.warning(
             "the backend returned a position that does not match the outbox, so the client is not subscribed",
             extra={"stream": room.shard.stream, "offset": backend_state.offset, "fix": fix},
         )
         raise try_again("the state of the room does not fit its events; try again")
-    return backend_state.offset
+    return offset
 
 
 async def history(
@@ -128,11 +132,12 @@ async def history(
     *,
     protobuf: bool = False,
     user: str = "",
+    start_offset: int = 0,
 ) -> Reply:
     """Build the reply to a ``history`` command: up to ``limit`` publications from ``since`` (offset, epoch)."""
     log = room.log
     head = room.log.head
-    first = _min_allowed_offset(room)
+    first = max(start_offset, _min_allowed_offset(room))
     max_entries = max(max_entries, room.history_size or 0)
     limit = max_entries if limit < 0 else min(limit, max_entries)
     if since:
@@ -173,7 +178,7 @@ async def history(
     room.check_not_lost()
     replies = [each.as_reply(protobuf, user) for each in found]
     # Clients subscribe from this offset, so it must not cover events that arrived too late for the page.
-    offset = max([head, *[each.offset for each in found]])
+    offset = max([head, start_offset, *[each.offset for each in found]])
     return {"publications": replies, "epoch": room.epoch, "offset": offset}
 
 

@@ -21,6 +21,7 @@ from zzol_relay.base.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.events.event import MAX_SEQUENCE
 from zzol_relay.base.log import get_logger
+from zzol_relay.base.matched_texts import STATE_IS_BEHIND
 from zzol_relay.base.redis.entry import Entry, previous_sequence, source_of
 from zzol_relay.base.telemetry import HubDelivered
 from zzol_relay.hub.clients.client import Member, pushes_for
@@ -34,7 +35,7 @@ from zzol_relay.hub.durable.direct import (
     newest_that_fit,
 )
 from zzol_relay.hub.durable.log import LogPage, RoomLog
-from zzol_relay.hub.rooms.positions import Moment
+from zzol_relay.hub.rooms.positions import Moment, check_start_offset_applies
 from zzol_relay.hub.rooms.publication import Publication
 from zzol_relay.hub.rooms.replay_buffer import ReplayBuffer
 from zzol_relay.hub.rooms.room import Room, RoomContext, WaitForTurn
@@ -165,13 +166,21 @@ class DurableRoom(Room):
     async def start_for(self, joining: Joining) -> Start:
         request = joining.request
         how: How = "fresh"
+        first = joining.member.start_offset
+        if first > self.log.last:
+            check_start_offset_applies(first, self.channel, (await self.read_end()).last)
         if request.recover:
-            missed = await durable_recovery.missed_since(self, request.offset, request.epoch)
+            missed = await durable_recovery.missed_since(self, request.offset, request.epoch, first)
             if isinstance(missed, LogPage):
                 return await self._recovered_start(joining, missed)
             how = missed
         joining.check_can_do_without_recovery()
         state = await self._first_state(joining)
+        if state.sequence < first:
+            if state.content:
+                _log.warning("a client's state is older than its start_offset", extra={"stream": self.shard.stream})
+                raise try_again(STATE_IS_BEHIND)
+            state = state._replace(sequence=first)
         if state.entry_id:
             return await self._start_after_state(joining, state, how)
         await joining.wait_for_turn(0)
@@ -247,9 +256,10 @@ class DurableRoom(Room):
 
     async def _first_state(self, joining: Joining) -> _FirstState:
         arrivals = self._arrivals[joining.member]
+        first = joining.member.start_offset
         backend_state = joining.backend_state
         if backend_state is not None and not joining.loads_own_state:
-            position = await durable_recovery.position_of_backend_state(self, backend_state)
+            position = await durable_recovery.position_of_backend_state(self, backend_state, first)
             # The backend was called as the collection began, so its state includes everything before that.
             entry_id = max("0-0", backend_state.at_request.entry, arrivals.start, key=entry_order)
             return _FirstState(backend_state.reply_fields, position, entry_id)
@@ -263,16 +273,17 @@ class DurableRoom(Room):
             number = 0 if isinstance(snapshot, RecordedSnapshot) else int(snapshot.sequence or 0)
             return _FirstState(data, position, entry_when_read(snapshot, reached, requested_at), number)
         if joining.from_the_start:
-            return _FirstState({}, await durable_recovery.oldest_position(self))
+            return _FirstState({}, await durable_recovery.oldest_position(self, first))
         direct_after = joining.member.direct_after
         if joining.directive_from_start:
-            return _FirstState({}, await durable_recovery.oldest_position(self, by_directive=True), direct_after)
+            return _FirstState({}, await durable_recovery.oldest_position(self, first, by_directive=True), direct_after)
         head = self.log.head
         if joining.has_directive_position:
             request = joining.request
-            since = await durable_recovery.missed_since(self, request.offset, request.epoch, by_directive=True)
+            offset = max(request.offset, first)
+            since = await durable_recovery.missed_since(self, offset, request.epoch, by_directive=True)
             if isinstance(since, LogPage):
-                return _FirstState({}, request.offset, direct_after)
+                return _FirstState({}, offset, direct_after)
         return _FirstState({}, head, direct_after)
 
     # History
@@ -286,6 +297,7 @@ class DurableRoom(Room):
         *,
         protobuf: bool,
         user: str,
+        start_offset: int = 0,
     ) -> Reply:
         return await durable_recovery.history(
             self,
@@ -296,6 +308,7 @@ class DurableRoom(Room):
             max_entries=self._context.limits.replay_entries,
             protobuf=protobuf,
             user=user,
+            start_offset=start_offset,
         )
 
     def quiet_since(self) -> None:

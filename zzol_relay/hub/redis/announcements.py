@@ -97,6 +97,7 @@ class Directive(Struct, frozen=True, omit_defaults=True):
     change: TableChange | None = None
     from_start: bool = False
     """Whether the caller asked for offset 0 without an epoch. ``epoch`` is still set, for earlier releases."""
+    start_offset: int = 0
     entry: str = ""
     """For a subscribe to a durable channel, the shard's last entry ID. The client gets the direct events after it."""
     confirm: bool = False

@@ -36,6 +36,21 @@ class Moment(NamedTuple):
     head_entry: str = ""
 
 
+def checked_start_offset(offset: int) -> int:
+    if type(offset) is not int or not 0 <= offset < 1 << 53:
+        raise ValueError(f"start_offset must be a whole number, such as the offset from position(), not {offset!r}")
+    return offset
+
+
+def check_start_offset_applies(offset: int, channel: str, last: int | None) -> None:
+    """Raise ``ValueError`` unless the channel has reached ``offset``. ``last`` is None if it isn't durable."""
+    stream = channel.partition(":")[0]
+    if last is None:
+        raise ValueError(f"start_offset needs a durable stream, which {stream!r} is not")
+    if offset > last:
+        raise ValueError(f"start_offset {offset} is beyond the last event ({last}) of a channel in {stream!r}")
+
+
 def offset_of(entry_id: str) -> int:
     if entry_id == "0-0":
         return 0

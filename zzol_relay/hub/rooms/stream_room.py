@@ -16,7 +16,7 @@ from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.hub.clients.client import Member
 from zzol_relay.hub.rooms import recovery
-from zzol_relay.hub.rooms.positions import Moment, epoch_for_client, offset_of
+from zzol_relay.hub.rooms.positions import Moment, check_start_offset_applies, epoch_for_client, offset_of
 from zzol_relay.hub.rooms.publication import Publication
 from zzol_relay.hub.rooms.recovery import Missed
 from zzol_relay.hub.rooms.repairs import StateOrigin
@@ -72,6 +72,8 @@ class StreamRoom(Room):
         return offset_of(self.shard.position or "0-0")
 
     async def start_for(self, joining: Joining) -> Start:
+        if joining.member.start_offset:
+            check_start_offset_applies(joining.member.start_offset, self.channel, None)
         epoch = self.shard.epoch
         missed = await self._missed_by(joining)
         if missed.complete:
@@ -164,6 +166,7 @@ class StreamRoom(Room):
         *,
         protobuf: bool,
         user: str,
+        start_offset: int = 0,
     ) -> Reply:
         return await recovery.history(self, limit, since, reverse, wait_for_turn, protobuf=protobuf, user=user)
 
