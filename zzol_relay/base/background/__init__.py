@@ -49,7 +49,7 @@ On threads::
 As tasks, in a process with a hub::
 
     hub, hub outbox, hub presence, hub orders, hub inputs    1 s
-    hub blocks                                               1 s
+    hub blocks, hub stalls                                   1 s
     hub announcements                                        a read that blocks for 0.2 s, or 2 s without joins
     the live reader                                          a read that blocks for 2 s
     hub positions, garbage (only in ``serve``)               10 s
