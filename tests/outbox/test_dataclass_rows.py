@@ -5,7 +5,7 @@ import json
 import pytest
 from sqlalchemy import create_engine, literal_column
 from sqlalchemy.exc import OperationalError
-from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, Session, load_only, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, Session, defer, load_only, mapped_column
 
 from tests.support.outbox import column, execute
 from zzol_relay import InvalidEventError
@@ -59,3 +59,18 @@ def test_a_row_that_cannot_be_loaded_is_not_sent_without_its_columns(tmp_path):
     with pytest.raises(InvalidEventError, match=r"Seat has no value for .*chips.*session\.refresh"):
         encode_data(seat, 1000)
     engine.dispose()
+
+
+@pytest.mark.parametrize("option", [defer(Seat.chips), defer(Seat.chips, raiseload=True), load_only(Seat.note)])
+def test_a_column_that_the_query_deferred_is_not_loaded_after_a_commit(sqlite_engine, option):
+    Base.metadata.create_all(sqlite_engine)
+    execute(sqlite_engine, "INSERT INTO seat (id, chips) VALUES (1, 10)")
+    with Session(sqlite_engine) as session:
+        seat = session.get(Seat, 1, options=[option])
+        before = json.loads(encode_data(seat, 1000))
+        session.commit()
+        with pytest.raises(InvalidEventError, match=r"loader options.*session\.refresh"):
+            encode_data(seat, 1000)
+        session.refresh(seat)
+        assert json.loads(encode_data(seat, 1000)) == before
+        assert "chips" not in before

@@ -258,6 +258,12 @@ def _unloaded_columns(row: object, state: Any) -> dict[str, object]:
     # A column that the mapping or the query defers may be secret. The query's are in ``callables``.
     columns = [each.key for each in state.mapper.column_attrs if not each.deferred and each.key not in state.callables]
     names = [name for name in columns if name not in vars(row) and not name.startswith("_")]
+    if state.load_options and state.expired_attributes.intersection(names):
+        # Expiry removes a column from ``callables``, and the options don't say in public which columns they defer.
+        raise unencodable(
+            f"{type(row).__name__} has expired columns that its query's loader options may have deferred; call"
+            " session.flush() and session.refresh() on it first, or pass a dict"
+        )
     try:
         return {name: getattr(row, name) for name in names}
     except Exception as error:
