@@ -74,3 +74,13 @@ def test_a_column_that_the_query_deferred_is_not_loaded_after_a_commit(sqlite_en
         session.refresh(seat)
         assert json.loads(encode_data(seat, 1000)) == before
         assert "chips" not in before
+
+
+def test_a_detached_row_is_sent_without_the_columns_that_were_never_fetched(sqlite_engine):
+    Base.metadata.create_all(sqlite_engine)
+    with Session(sqlite_engine, expire_on_commit=False) as session:
+        session.add(seat := Seat(1, 10))
+        session.flush()
+        seat.chips = 20
+        session.commit()
+    assert json.loads(encode_data(seat, 1000)) == {"id": 1, "chips": 20, "note": None}

@@ -258,6 +258,9 @@ def _unloaded_columns(row: object, state: Any) -> dict[str, object]:
     # A column that the mapping or the query defers may be secret. The query's are in ``callables``.
     columns = [each.key for each in state.mapper.column_attrs if not each.deferred and each.key not in state.callables]
     names = [name for name in columns if name not in vars(row) and not name.startswith("_")]
+    if state.detached and not state.expired:
+        # The row still has its values, except those that the database generated, which nothing can fetch anymore.
+        names = [name for name in names if name not in state.expired_attributes]
     if state.load_options and state.expired_attributes.intersection(names):
         # Expiry removes a column from ``callables``, and the options don't say in public which columns they defer.
         raise unencodable(
