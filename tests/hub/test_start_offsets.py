@@ -1,15 +1,18 @@
 """For a member with a start offset, a durable channel's earlier events count as deleted."""
 
 import contextlib
+import time
+from types import SimpleNamespace
 
+import jwt
 import pytest
 
 from tests.support import event_source
-from tests.support.directives import Backend, player
+from tests.support.directives import Backend, Player, player
 from tests.support.hub import TOKENS
 from tests.support.site import Site
 from zzol_relay import hub
-from zzol_relay.hub import Rules
+from zzol_relay.hub import Rules, Tokens
 
 GUILD = "log:A"
 RULES = {"log": Rules(history=100)}
@@ -100,3 +103,25 @@ async def test_an_offset_that_cannot_be_enforced_is_an_error(backend, caplog, ch
         await served.hub.subscribe(channel, "eve", start_offset="2")
     assert (await (await player(served, "eve")).ask("subscribe", channel=channel))["code"] == 100
     assert message in caplog.text
+
+
+async def test_from_the_subs_claim(backend, caplog):
+    secret = "s" * 32
+
+    def token(channel, offset):
+        return jwt.encode({"sub": "eve", "exp": time.time() + 600, "subs": {channel: {"start_offset": offset}}}, secret)
+
+    tokens = Tokens({"k": secret}, subscriptions=True)
+    served = await backend.serve({"http_transports": True}, adapter="asgi", tokens=tokens, rules=RULES)
+    claim = SimpleNamespace(positions={GUILD: {"recover": True, "offset": 0}})
+    eve = await player(served, token=token(GUILD, 2), like=claim)
+    await check_history(eve, eve.subs[GUILD]["epoch"])
+    assert eve.data == ["new", "newer"]
+    async with event_source.listeners() as listen:
+        page = await listen(f"http://127.0.0.1:{served.port}", GUILD, token=token(GUILD, 2), since="0")
+        await page.gets("zzol:subscribed", "new", "newer")
+
+    for channel, offset, message in (("room:A", 2, "needs a durable"), (GUILD, "2", "whole number")):
+        served.peers.append(peer := await Player.open(served.url))
+        assert (await peer.ask("connect", token=token(channel, offset)))["code"] == 100
+        assert message in caplog.text

@@ -96,7 +96,7 @@ class Grant:
         expires: When the grant expires, as a Unix time or a timezone-aware time.
         info: Information about the user that other clients can see through presence.
         channels: The channels to which the server subscribes the connection.
-        subs: Like ``channels``, but maps each channel to the subscription's ``info`` and ``data``.
+        subs: Like ``channels``, but maps each channel to the subscription's ``info``, ``data`` and ``start_offset``.
         client: If set, the subscription token is only valid on the connection with this ID.
     """
 
@@ -206,6 +206,9 @@ def named_subscriptions(channels: object, subs: object) -> tuple[tuple[str, ...]
                 info = _decode_claim(options.get("info"), options.get("b64info"))
                 data = _decode_claim(options.get("data"), options.get("b64data"))
                 with_options[channel] = {"info": info, "data": data}
+                if options.get("start_offset") is not None:
+                    # Keep even an invalid value, which fails the join. Ignoring it would reveal earlier events.
+                    with_options[channel]["start_offset"] = options["start_offset"]
     return tuple(names), with_options
 
 

@@ -33,6 +33,7 @@ from zzol_relay.hub.clients.client import Client, Member, send_backlog
 from zzol_relay.hub.clients.membership import Membership
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.redis.user_table import UserTable
+from zzol_relay.hub.rooms.positions import checked_start_offset
 from zzol_relay.hub.rooms.rooms import Rooms
 from zzol_relay.hub.rooms.start import DIRECTIVE_FROM_START
 from zzol_relay.hub.rules import other_private_fields
@@ -232,10 +233,19 @@ class ServerSubscriptions:
         return None if options.has_expired else options
 
     def start_offset_of(self, member: Member) -> int:
-        """Return the ``start_offset`` of the user's stored subscription, which also binds their other ones, or 0."""
+        """Return the highest ``start_offset`` in the client's ``subs`` and the user's stored subscription, or 0.
+
+        These apply however the member has come to the channel.
+        """
+        offsets = [
+            checked_start_offset(given["start_offset"])
+            for name, given in member.client.grant.subs.items()
+            if given.get("start_offset") is not None and self._rules.channel(name) == member.channel
+        ]
         stored = self.stored_options(member.user, member.channel)
-        is_durable = member.channel.partition(":")[0] in self._rooms.durable
-        return stored.start_offset if stored is not None and is_durable else 0
+        if stored is not None and member.channel.partition(":")[0] in self._rooms.durable:
+            offsets.append(stored.start_offset)
+        return max(offsets, default=0)
 
     def _has_ended(self, client: Client, name: str, options: Options) -> bool:
         """Return whether a subscription has expired, or was read from the table and has since been removed."""
@@ -383,8 +393,9 @@ class ServerSubscriptions:
         member.by_server = True
         member.by_token = options.by_token
         member.direct_after = options.entry
+        member.start_offset = self.start_offset_of(member)
         if channel.partition(":")[0] in self._rooms.durable:
-            member.start_offset = max(options.start_offset, self.start_offset_of(member))
+            member.start_offset = max(member.start_offset, options.start_offset)
         member.server_grant = grant
         member.on_removed = self.on_removed
         if options.by_directive:
