@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.directives import Backend, player
 from tests.support.waiting import until
+from zzol_relay.hub import Rules
 from zzol_relay.hub.redis import member_table
 from zzol_relay.hub.rooms.stream_room import StreamRoom
 
@@ -69,3 +70,16 @@ async def test_delivery_continues_while_redis_refuses_writes(backend, redis_clie
         await ann.has("from the outbox")
     finally:
         redis_client.config_set("min-replicas-to-write", 0)
+
+
+async def test_history_is_refused_if_the_user_was_removed_while_it_waited(backend, monkeypatch):
+    backend.record("log:A", "secret")
+    served = await backend.serve(rules={"log": Rules(history=10)})
+    ann = await player(served, channels=["log:A"])
+    (client,) = served.hub.clients
+
+    async def removed_meanwhile(*arguments):
+        client.members["log:A"].unsubscribe()
+
+    monkeypatch.setattr(type(client), "wait_for_turn", removed_meanwhile)
+    assert (await ann.ask("history", channel="log:A", limit=-1)).get("code") == 103

@@ -272,7 +272,11 @@ class Commands:
             read = functools.partial(
                 room.history, protobuf=client.codec.binary, user=member.user, start_offset=start_offset
             )
-            send_reply(await read(request.limit, since, request.reverse, client.wait_for_turn))
+            reply = await read(request.limit, since, request.reverse, client.wait_for_turn)
+            await self._rooms.scheduler.stall.wait()
+            # The user may have been unsubscribed or blocked meanwhile.
+            self._membership.check_not_barred(self._member(client, request, "history"))
+            send_reply(reply)
 
     async def _roster(self, client: Client, request: Request) -> Roster:
         if not self._rules.of(self._rules.channel(request.channel)).presence:
