@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.directives import Backend, player
 from tests.support.waiting import until
-from zzol_relay.hub import Rules
+from zzol_relay.hub import Rules, stalls
 from zzol_relay.hub.redis import member_table
 from zzol_relay.hub.rooms.stream_room import StreamRoom
 
@@ -83,3 +83,29 @@ async def test_history_is_refused_if_the_user_was_removed_while_it_waited(backen
 
     monkeypatch.setattr(type(client), "wait_for_turn", removed_meanwhile)
     assert (await ann.ask("history", channel="log:A", limit=-1)).get("code") == 103
+
+
+@pytest.fixture
+def guard(monkeypatch):
+    monkeypatch.setattr(member_table, "LIFETIME_SECONDS", 1.2)
+    monkeypatch.setattr(stalls, "_MAX_HOLD_SECONDS", 0.3)
+    guard = stalls.StallGuard()
+    guard.start()
+    return guard
+
+
+@pytest.mark.parametrize("seconds", [0.4, 1.3])
+async def test_a_second_stall_does_not_use_up_the_hold(guard, seconds):
+    stalls_ahead, read = [seconds], []
+
+    async def execute_pending():
+        if stalls_ahead:
+            time.sleep(stalls_ahead.pop())
+        await asyncio.sleep(0.02)
+        read.append(True)
+
+    time.sleep(1.3)
+    while guard.is_holding():
+        guard.on_heartbeat(time.monotonic(), is_written=True)
+        await guard.recover(execute_pending)
+    assert read

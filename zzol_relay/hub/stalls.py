@@ -12,12 +12,13 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from zzol_relay.base.background.tasks import wait_for_event
+from zzol_relay.base.background.tasks import start_task, wait_for_event
 from zzol_relay.base.errors import BrokerError
 from zzol_relay.hub.redis import member_table
 
 _MAX_HOLD_SECONDS = 3.0
 """How long writes are held if Redis doesn't answer. This also bounds what queues up meanwhile."""
+_HOLD_STEPS = 10
 _IDLE_SECONDS = 1.0
 POLL_SECONDS = 0.01
 
@@ -75,16 +76,20 @@ class StallGuard:
         await wait_for_event(self._noticed, _IDLE_SECONDS)
         if not self.is_holding():
             return
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_MAX_HOLD_SECONDS):
-                # Renew the heartbeat first, so that any kick that we don't find will wait for this hub.
-                while time.monotonic() - self._tried_at > member_table.LIFETIME_SECONDS / 2:
-                    await asyncio.sleep(POLL_SECONDS)
-                while True:
-                    with suppress(BrokerError):
-                        await execute_pending()
-                        break
-                    await asyncio.sleep(10 * POLL_SECONDS)
+        catching_up = start_task(self._catch_up(execute_pending), name="zzol-relay-hub-order")
+        try:
+            # Wait in steps, so that time in which the event loop is blocked doesn't count as waiting for Redis.
+            for _ in range(_HOLD_STEPS):
+                began = time.monotonic()
+                await asyncio.wait((catching_up,), timeout=_MAX_HOLD_SECONDS / _HOLD_STEPS)
+                if time.monotonic() - began > member_table.LIFETIME_SECONDS / 2:
+                    # The heartbeat may have expired again, so keep holding and start over.
+                    return
+                if catching_up.done():
+                    catching_up.result()
+                    break
+        finally:
+            catching_up.cancel()
         self.start()
         self._noticed.clear()
         self._released.set()
@@ -93,3 +98,13 @@ class StallGuard:
         self._flushes = {}
         for flush in flushes:
             flush()
+
+    async def _catch_up(self, execute_pending: Callable[[], Awaitable[None]]) -> None:
+        # Renew the heartbeat first, so that any kick that we don't find will wait for this hub.
+        while time.monotonic() - self._tried_at > member_table.LIFETIME_SECONDS / 2:
+            await asyncio.sleep(POLL_SECONDS)
+        while True:
+            with suppress(BrokerError):
+                await execute_pending()
+                return
+            await asyncio.sleep(10 * POLL_SECONDS)
