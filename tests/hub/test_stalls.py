@@ -109,3 +109,14 @@ async def test_a_second_stall_does_not_use_up_the_hold(guard, seconds):
         guard.on_heartbeat(time.monotonic(), is_written=True)
         await guard.recover(execute_pending)
     assert read
+
+
+async def test_a_heartbeat_that_hangs_is_no_stall(guard):
+    held = []
+    guard.flush_later(lambda: held.append(True))
+    guard.on_heartbeat(began := time.monotonic(), is_written=True)
+    while time.monotonic() < began + 2:
+        await guard.recover(asyncio.Event().wait)
+    assert not held
+    guard.on_heartbeat(time.monotonic(), is_written=True)
+    assert guard.is_holding(), "the hub may have missed directives"

@@ -19,7 +19,6 @@ from zzol_relay.hub.redis import member_table
 _MAX_HOLD_SECONDS = 3.0
 """How long writes are held if Redis doesn't answer. This also bounds what queues up meanwhile."""
 _HOLD_STEPS = 10
-_IDLE_SECONDS = 1.0
 POLL_SECONDS = 0.01
 
 
@@ -73,8 +72,14 @@ class StallGuard:
 
     async def recover(self, execute_pending: Callable[[], Awaitable[None]]) -> None:
         """If the hub stalls soon, call ``execute_pending`` and release the writes. Run this in a loop."""
-        await wait_for_event(self._noticed, _IDLE_SECONDS)
+        began = time.monotonic()
+        await wait_for_event(self._noticed, member_table.LIFETIME_SECONDS / 6)
         if not self.is_holding():
+            now = time.monotonic()
+            margin = member_table.LIFETIME_SECONDS / 4
+            if now - began < margin and self._trusted_until - now < margin:
+                # The event loop is running, but the heartbeat is overdue. Redis hangs, which is an outage, not a stall.
+                self._running_until = now + member_table.LIFETIME_SECONDS
             return
         catching_up = start_task(self._catch_up(execute_pending), name="zzol-relay-hub-order")
         try:
