@@ -99,7 +99,7 @@ async def test_a_fresh_snapshot_needs_no_query(backend, redis_client, monkeypatc
     assert ((await join(served))[1]["data"], queries) == (1, [])
 
 
-async def test_a_backends_old_position_is_followed_by_its_events_or_refused(backend, redis_client):
+async def test_a_backends_old_position_is_followed_by_its_events_or_refused(backend, redis_client, caplog):
     async with Site().running() as site:
         options = {
             "backend": hub.Backend(secret="s" * 20, subscribe=site.url("subscribe"), timeout=20),
@@ -115,5 +115,15 @@ async def test_a_backends_old_position_is_followed_by_its_events_or_refused(back
         backend.record("room:A", 2)
         peer, _ = await join(await backend.serve(**options))
         await until(lambda: peer.data == [2])
+        assert "may miss direct events" in caplog.text
         trim_all(redis_client)
         assert is_behind((await join(await backend.serve(**options)))[1])
+
+
+async def test_a_snapshot_that_is_too_far_back_is_refused_with_the_limits_to_raise(backend, redis_client, caplog):
+    cached = await backend.relay.snapshot("room:A", lambda session: 0)
+    backend.record("room:A", 1)
+    add(redis_client, NEIGHBOUR, *range(20))
+    assert is_behind((await join(await backend.serve(snapshot=lambda member: cached, history_entries=5)))[1])
+    (fix,) = [each.fix for each in caplog.records if "initial state" in each.message]
+    assert "history_entries" in fix

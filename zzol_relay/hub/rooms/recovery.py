@@ -36,6 +36,8 @@ from zzol_relay.hub.wire.protocol import Reply
 
 _log = get_logger("zzol_relay.hub")
 
+_READ_LIMIT_FIX = "cache the state for less time, or raise the history_entries and history_bytes limits"
+
 
 class RoomWithPast(Protocol):
     """The part of ``StreamRoom`` that this module uses. See that class for documentation."""
@@ -78,6 +80,8 @@ class Missed(NamedTuple):
     state: StateOrigin = StateOrigin.OWN
     unread_until: str = ""
     """If a partial read couldn't reach back to ``after``, the entry ID up to which publications may be missing."""
+    hit_read_limit: bool = False
+    """Whether a partial read stopped at the limits, rather than at trimmed entries."""
 
     @property
     def complete(self) -> bool:
@@ -226,7 +230,7 @@ async def _after_cached_sequence(
     for after in (min(read_at, start, key=entry_order), start):
         missed = await _read_after(room, after, accepts=("trimmed", "far"))
         if needed and missed.unread_until and entry_order(needed) <= entry_order(missed.unread_until):
-            raise _gap_after_state(room)
+            raise _gap_after_state(room, missed)
         if _filter_and_check_size(missed._replace(sequence=sequence, state=StateOrigin.SEQUENCED), max_bytes).complete:
             break
     return missed
@@ -242,19 +246,20 @@ async def _refuse_known_gap(room: RoomWithPast, missed: Missed, sequence: int) -
     after = entry_order(missed.after)
     dropped = room.buffer.last_trimmed
     if dropped is not None and entry_order(dropped.id) > after and after_sequence([dropped], sequence):
-        raise _gap_after_state(room)
+        raise _gap_after_state(room, missed)
     with room.collect() as meanwhile:
         needed = await room.next_recorded_entry(int(sequence), missed.after)
     if needed and after < entry_order(needed) <= entry_order(missed.unread_until):
-        raise _gap_after_state(room)
+        raise _gap_after_state(room, missed)
     newer = [each for each in meanwhile if entry_order(each.id) > after]
     return missed._replace(publications=[*missed.publications, *newer])
 
 
-def _gap_after_state(room: RoomWithPast) -> RefusedError:
+def _gap_after_state(room: RoomWithPast, missed: Missed) -> RefusedError:
+    fix = _READ_LIMIT_FIX if missed.hit_read_limit else "cache the state for less time than the stream's retention"
     _log.warning(
         "an event that follows a client's initial state is trimmed or too far back, so the client must try again",
-        extra={"stream": room.shard.stream, "fix": "cache the state for less time than the stream's retention"},
+        extra={"stream": room.shard.stream, "fix": fix},
     )
     return try_again(STATE_IS_BEHIND)
 
@@ -281,6 +286,11 @@ async def after_backend_state(room: RoomWithPast, backend_state: BackendState, m
     missed = _filter_and_check_size(missed, max_bytes)
     if not missed.complete:
         raise try_again(STATE_IS_BEHIND)
+    if missed.hit_read_limit:
+        _log.warning(
+            "a backend's position is too far back to search, so the client may miss direct events",
+            extra={"stream": room.shard.stream, "fix": _READ_LIMIT_FIX},
+        )
     return missed
 
 
@@ -360,7 +370,9 @@ async def _read_after(room: RoomWithPast, after: str, *, accepts: tuple[Verdict,
         room.check_not_lost(past.epoch)
     newer = [each for each in meanwhile if entry_order(each.id) > entry_order(after)]
     unread_until = "" if past.verdict == "complete" else past.since
-    return Missed("stream", after, [*past.items, *newer], unread_until=unread_until)
+    return Missed(
+        "stream", after, [*past.items, *newer], unread_until=unread_until, hit_read_limit=past.verdict == "far"
+    )
 
 
 async def _full_history(room: RoomWithPast) -> tuple[str, list[Publication]]:
