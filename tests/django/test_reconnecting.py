@@ -60,3 +60,13 @@ def test_a_lost_transaction_or_session_is_an_error(first, call, time_out, engine
         time_out()
         Order.objects.create(name="unprotected")
     assert names(engine) == []
+
+
+def test_a_loop_over_an_iterator_ends_after_its_connection_was_replaced(call, time_out, engine):
+    Order.objects.create(name="old")
+    with call():
+        for order in Order.objects.iterator():
+            time_out()
+            order.name = "new"
+            order.save()
+    assert names(engine) == ["new"]

@@ -13,13 +13,12 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 from django.db import connections
 
 from zzol_relay.base.database.connections.application.statement_effects import may_leave_session_state
-from zzol_relay.django.threads import close
 
 _MIN_PAUSE_SECONDS = 0.5
 """Below the shortest ``wait_timeout``, which is a second."""
@@ -42,7 +41,7 @@ class _Reconnector:
         self._check_health: Callable[[], None] = wrapper.close_if_health_check_failed
         self._used_at = -math.inf
         self._has_state = False
-        self._closed: list[object] = []
+        self._lost: list[Any] = []
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -60,6 +59,9 @@ class _Reconnector:
             for name in overrides:
                 del attributes[name]
             attributes.update(previous)
+            for connection in self._lost:
+                with suppress(self._wrapper.Database.Error):
+                    connection.close()
 
     def _connect_afresh(self) -> None:
         self._used_at = time.monotonic()
@@ -74,7 +76,7 @@ class _Reconnector:
     def _execute(self, execute: Callable[..., Any], sql: Any, parameters: Any, many: bool, context: Any) -> Any:
         self._close_if_lost()
         cursor = context["cursor"]
-        if any(cursor.connection is each for each in self._closed):
+        if any(cursor.connection is each for each in self._lost):
             # The task has kept its cursor during the pause.
             cursor.cursor = self._wrapper.cursor().cursor
         self._has_state = self._has_state or may_leave_session_state(sql)
@@ -90,7 +92,9 @@ class _Reconnector:
             return
         try:
             # is_usable() would let PyMySQL reconnect by itself, without Django's setup of the session.
-            wrapper.connection.ping(False)
+            # mysqlclient doesn't reconnect by default, and has deprecated the argument.
+            wrapper.connection.ping(*[False] if wrapper.Database.__name__ == "pymysql" else [])
         except wrapper.Database.Error:
-            self._closed.append(wrapper.connection)
-            close(wrapper)
+            # Close it later, because mysqlclient can't close a cursor whose connection is closed.
+            self._lost.append(wrapper.connection)
+            wrapper.connection = None
