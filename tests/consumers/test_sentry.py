@@ -176,3 +176,44 @@ def test_a_django_job_and_a_letter_without_an_exception(engine, child_env, run_c
     assert job["exception"]["values"][-1]["value"] == "'<data>'"
     assert "tok_4111" not in json.dumps(job)
     assert crashed["message"] == "crashing has a dead letter: it never finished"
+
+
+IN_A_REQUEST = """
+    import json, logging, sys
+    import sentry_sdk
+    from sentry_sdk.integrations.logging import LoggingIntegration
+    from zzol_relay.consumers.monitoring.sentry import reporting_dead_letter, with_sentry
+    from zzol_relay.base.events.event import Event
+
+    class Print(sentry_sdk.transport.Transport):
+        def capture_envelope(self, envelope):
+            if report := envelope.get_event():
+                print(json.dumps(report))
+
+    sentry_sdk.init(transport=Print(), integrations=[LoggingIntegration(level=logging.INFO, event_level=None)])
+    visitor = "192.0.2.7"
+    for name, scope in ("isolation", sentry_sdk.get_isolation_scope()), ("current", sentry_sdk.get_current_scope()):
+        scope.set_tag(name, "kept")
+        scope.set_extra("address", visitor)
+        scope.set_context("visitor", {"address": visitor})
+        scope.add_event_processor(lambda report, hint: report | {"user": {"ip_address": visitor}})
+    try:
+        with with_sentry("mail", None)(Event("room:A", "due")):
+            url = "https://example.org/bot123:KEY/send?to=ann"
+            logging.getLogger("httpx").warning('HTTP Request: POST %s "HTTP/1.1 500"', url, extra={"url": url})
+            raise LookupError
+    except LookupError:
+        with reporting_dead_letter({"consumer": "mail", "event_id": "None"}, sys.exc_info()):
+            pass
+"""
+
+
+@pytest.fixture
+def report(run_child, _database_kind):
+    (line,) = run_child(IN_A_REQUEST).output()
+    return json.loads(line)
+
+
+def test_logged_breadcrumbs_are_redacted(report):
+    (crumb,) = report["breadcrumbs"]["values"]
+    assert (crumb["message"], crumb["data"]) == ('HTTP Request: POST https://example.org/<data> "HTTP/1.1 500"', {})

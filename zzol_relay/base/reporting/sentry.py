@@ -44,6 +44,9 @@ def redact_report(report: Report, exc_info: Sequence[Any] | None) -> Report:
 
 def _redact_breadcrumb(crumb: Report, data: Sequence[object]) -> Report:
     """Sentry's own breadcrumbs hold query parameters and URLs. What the application adds is its own choice."""
+    if crumb.get("type") == "log":
+        # HTTP clients log their URLs.
+        return {**crumb, "data": {}, "message": redacted_message(Exception(crumb.get("message") or ""), *data)}
     if crumb.get("category") not in _AUTOMATIC_BREADCRUMBS:
         return crumb
     fields = {name: value for name, value in (crumb.get("data") or {}).items() if name in _SAFE_BREADCRUMB_FIELDS}
