@@ -217,3 +217,8 @@ def report(run_child, _database_kind):
 def test_logged_breadcrumbs_are_redacted(report):
     (crumb,) = report["breadcrumbs"]["values"]
     assert (crumb["message"], crumb["data"]) == ('HTTP Request: POST https://example.org/<data> "HTTP/1.1 500"', {})
+
+
+def test_only_tags_come_from_the_code_that_started_the_relay(report):
+    assert report["tags"] == {"isolation": "kept", "current": "kept", "zzol.consumer": "mail"}
+    assert "192.0.2.7" not in json.dumps(report)

@@ -6,6 +6,7 @@ therefore travel on the exception.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, NamedTuple
@@ -55,13 +56,22 @@ def _job(sentry: Any, consumer: str, event: InboundEvent, span: AbstractContextM
 @contextmanager
 def _own_scope(sentry: Any) -> Iterator[Any]:
     """Keep the application's tags, but nothing else of the code that started this thread, which may be a request."""
-    with sentry.isolation_scope() as scope:
-        for each in (scope, sentry.Scope.get_current_scope()):
-            each.clear_breadcrumbs()
-            each.set_user(None)
-            each.span = None
-            each.set_new_propagation_context()
+    kinds = sentry.scope.ScopeType
+    scope = sentry.Scope(kinds.ISOLATION, sentry.get_client())
+    scope.set_new_propagation_context()
+    inherited = _scope_reader(sentry)()
+    for each in (sentry.Scope.get_isolation_scope(), sentry.Scope.get_current_scope()):
+        inherited.update_from_scope(each)
+    for name, value in inherited.apply_to_event({}, {}).get("tags", {}).items():
+        scope.set_tag(name, value)
+    with sentry.scope.use_isolation_scope(scope), sentry.scope.use_scope(sentry.Scope(kinds.CURRENT)):
         yield scope
+
+
+@functools.cache
+def _scope_reader(sentry: Any) -> Any:
+    """A scope shows its tags only by applying them to a report. This class does so without running any processor."""
+    return type("ScopeReader", (sentry.Scope,), {"run_event_processors": lambda self, report, hint: report})
 
 
 def _root_span(sentry: Any, name: str) -> Any:
