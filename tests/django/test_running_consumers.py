@@ -63,3 +63,35 @@ def test_real_events_are_never_handled(run):
     code, output = run("django", "shell", "-c", program)
     assert code == 1
     assert "is not a test database" in output
+
+
+ONE_TEST = """
+from datetime import timedelta
+from django.test import TestCase
+from django.utils import timezone
+from town import tasks
+from zzol_relay.django import now, publish
+
+class Alone(TestCase):
+    databases = {"default", "billing"}
+
+    def test(self):
+"""
+
+
+def run_alone(run, folder, body):
+    (folder / "alone.py").write_text(ONE_TEST + body)
+    code, output = run("django", "test", "--no-input", "alone", DATABASE_URL="sqlite:///default.sqlite3")
+    assert (code, "Ran 1 test" in output) == (0, True), output
+
+
+def test_run_after_may_come_from_either_clock(run, tmp_path):
+    body = """
+        from zzol_relay.django.testing import pass_time
+
+        now(using="default")
+        for clock in (timezone.now, lambda: now(using="default")):
+            tasks.note.using(run_after=clock() + timedelta(minutes=5)).enqueue("later")
+            assert [pass_time("4m"), pass_time("2m")] == [0, 1]
+    """
+    run_alone(run, tmp_path, body)

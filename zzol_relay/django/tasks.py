@@ -29,6 +29,7 @@ from django.apps import apps
 from django.db import connections, transaction
 from django.utils import timezone
 
+from zzol_relay.app.internals import process_of
 from zzol_relay.base.errors import ConfigurationError, GiveUp, InvalidEventError, RejectedError
 from zzol_relay.base.events.event import MAX_TYPE
 from zzol_relay.base.events.inbound_event import InboundEvent
@@ -39,6 +40,7 @@ from zzol_relay.django.config import alias_of
 from zzol_relay.django.events import record
 from zzol_relay.django.private import set_return_value
 from zzol_relay.django.queues import BACKEND, DEFAULT, Queue, stream_of
+from zzol_relay.django.relays import get_relay
 from zzol_relay.django.transactions import in_application_atomic
 
 _FRAMEWORKS = ("django.tasks", "django_tasks")
@@ -46,6 +48,8 @@ _FRAMEWORK = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
 _UNKNOWN_JOB_WAIT = timedelta(hours=1)
 """How long a job waits for a worker that knows its function, as it must during a deploy."""
 _UNKNOWN_JOB_RETRY_SECONDS = 10
+_TEST_CLOCK_REACH = timedelta(days=365)
+"""A time up to this far ahead of the test clock belongs to it. Any other time belongs to the nearer clock."""
 
 try:
     _base = import_module(f"{_FRAMEWORK}.base")
@@ -92,10 +96,19 @@ class Backend(_BaseBackend):  # type: ignore[misc]
         stream = stream_of(self.alias, task.queue_name if self.queues else DEFAULT)
         alias = alias_of(None, stream)
         with nullcontext() if in_application_atomic(connections[alias]) else transaction.atomic(using=alias):
-            event = record(stream, _type_of(path), data, at=task.run_after)
+            event = record(stream, _type_of(path), data, at=_due_time(task.run_after, alias))
         result = dataclasses.replace(result, id=str(event.event_id))
         _send("task_enqueued", result)
         return result
+
+
+def _due_time(run_after: datetime | None, alias: str) -> datetime | None:
+    """In a test, move a time from ``timezone.now()`` to the test clock. Reusable apps know nothing of our ``now()``."""
+    if run_after is None or (clock := process_of(get_relay(alias)).clock()).is_real:
+        return run_after
+    at, ours, real = run_after.astimezone(UTC), clock.application_time(), datetime.now(UTC)
+    is_ours = ours <= at <= ours + _TEST_CLOCK_REACH or abs(at - ours) <= abs(at - real)
+    return run_after if is_ours else ours + (at - real)
 
 
 def run_job(queue: Queue, event: InboundEvent) -> None:
