@@ -204,3 +204,21 @@ def test_celery_can_import_the_module_without_a_framework(run_child):
             print("refused", error, flush=True)
     """)
     assert "django-tasks 0.12" in child.wait_for_line("refused", 60)
+
+
+@ON_ONE_DATABASE
+@pytest.mark.extended
+def test_a_job_waits_for_a_module_that_fails_to_import(use, engine, tmp_path, monkeypatch):
+    use()
+    (tmp_path / "deployed.py").write_text("from os import not_there_yet")
+    shop = import_module("tests.django.project.shop")
+    monkeypatch.setattr(shop, "__path__", [*shop.__path__, str(tmp_path)])
+    old = timezone.now() - timedelta(minutes=61)
+    with transaction.atomic():
+        for at in (old, timezone.now()):
+            data = {"task": f"{shop.__name__}.deployed.job", "args": [], "kwargs": {}, "at": at.isoformat()}
+            record("tasks.default", "t", data, at=old)
+    work()
+    wait_until(lambda: len(column(engine, WAITING)) == len(column(engine, LETTERS)) == 1)
+    causes = "SELECT 1 FROM zzol_relay_failure WHERE INSTR(traceback, 'Caused by ImportError')"
+    wait_until(lambda: len(column(engine, causes)) == 2)

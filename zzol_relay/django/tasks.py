@@ -114,13 +114,20 @@ def _due_time(run_after: datetime | None, alias: str) -> datetime | None:
 def run_job(queue: Queue, event: InboundEvent) -> None:
     """The function of a queue's task."""
     enqueued_at = datetime.fromisoformat(event.data["at"])
-    task = _find(event.data["task"])
+    path, cause = event.data["task"], None
+    try:
+        task = _find(path)
+    except Exception as error:
+        # A deploy may have replaced only some of the files so far.
+        task, cause = None, error
     if task is None:
         problem = "this worker has no such @task, in an installed app or in a module that it has imported"
+        if cause is not None:
+            problem = f"importing the module of this @task raised {type(cause).__name__}"
         due = max(enqueued_at.astimezone(UTC), event.occurred_at or enqueued_at.astimezone(UTC))
         if datetime.now(UTC) < due + _UNKNOWN_JOB_WAIT:
-            raise RetryLater(problem, after=_UNKNOWN_JOB_RETRY_SECONDS)
-        raise GiveUp(problem)
+            raise RetryLater(problem, after=_UNKNOWN_JOB_RETRY_SECONDS) from cause
+        raise GiveUp(problem) from cause
     started_at = timezone.now()
     result = _result(
         task.using(backend=queue.backend, queue_name=queue.name),
