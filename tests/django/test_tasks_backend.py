@@ -18,7 +18,7 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
 from zzol_relay import ConfigurationError, DeadLetterFilter, InvalidEventError, Stream
-from zzol_relay.django import record
+from zzol_relay.django import get_relay, record
 from zzol_relay.django.config import configs
 from zzol_relay.django.declarations import declare_queues, load_consumers
 from zzol_relay.django.management.commands.zzol_consumers import Command
@@ -222,3 +222,15 @@ def test_a_job_waits_for_a_module_that_fails_to_import(use, engine, tmp_path, mo
     wait_until(lambda: len(column(engine, WAITING)) == len(column(engine, LETTERS)) == 1)
     causes = "SELECT 1 FROM zzol_relay_failure WHERE INSTR(traceback, 'Caused by ImportError')"
     wait_until(lambda: len(column(engine, causes)) == 2)
+
+
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("other", [["send_mail"], {"mail": "daily"}, {"default": {"BACKEND": "another.Backend"}}])
+def test_a_setting_without_our_backend_is_ignored(project, other):
+    relay = get_relay()
+    with override_settings(TASKS=other):
+        declare_queues()
+        assert get_relay() is relay
+    with override_settings(TASKS={"default": BACKEND}):
+        assert "tasks.default" in configs()["default"].streams
+    assert "tasks.default" not in configs()["default"].streams

@@ -16,6 +16,7 @@ from zzol_relay.django.config import SETTING, configs, store_database_names
 from zzol_relay.django.declarations import declare_queues
 from zzol_relay.django.live_server import is_starting_live_server
 from zzol_relay.django.logins import watch_logins
+from zzol_relay.django.queues import our_backends
 from zzol_relay.django.relays import reset_relays, running_relay
 from zzol_relay.django.tables import create_tables
 
@@ -32,12 +33,18 @@ class RelayConfig(AppConfig):
         # Create our tables before the project's migrations run, so that those can record events.
         pre_migrate.connect(create_tables, sender=self)
         signals.request_started.connect(_start_relays)
-        signals.setting_changed.connect(_follow_setting)
+        self._backends = our_backends()
+        signals.setting_changed.connect(self._follow_setting, weak=False, dispatch_uid="zzol_relay")
         if hasattr(os, "register_at_fork"):
             os.register_at_fork(before=_close_sqlite_for_live_server)
         if apps.is_installed("django.contrib.auth"):
             watch_logins()
         declare_queues()
+
+    def _follow_setting(self, setting: str, **signal: Any) -> None:
+        previous, self._backends = self._backends, our_backends()
+        if setting == SETTING or self._backends != previous:
+            reset_relays()
 
 
 def _start_relays(**signal: Any) -> None:
@@ -49,11 +56,6 @@ def _start_relays(**signal: Any) -> None:
     for alias, config in configs().items():
         if config.autostart:
             running_relay(alias)
-
-
-def _follow_setting(setting: str, **signal: Any) -> None:
-    if setting in (SETTING, "TASKS"):
-        reset_relays()
 
 
 def _close_sqlite_for_live_server() -> None:

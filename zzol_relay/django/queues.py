@@ -33,11 +33,16 @@ def stream_of(backend: str, queue: str) -> str:
     return f"tasks.{queue}" if backend == DEFAULT else f"tasks-{backend}.{queue}"
 
 
+def our_backends() -> dict[str, Mapping[str, Any]]:
+    """Return our entries of ``TASKS``. A project may have an unrelated setting of that name."""
+    setting = getattr(settings, "TASKS", None)
+    entries = setting.items() if isinstance(setting, Mapping) else ()
+    return {name: entry for name, entry in entries if isinstance(entry, Mapping) and entry.get("BACKEND") == BACKEND}
+
+
 def queues() -> Iterator[Queue]:
     """Yield our queues. With ``"QUEUES": []``, Django accepts any name, and all jobs share the default queue."""
-    for backend, entry in (getattr(settings, "TASKS", None) or {}).items():
-        if entry.get("BACKEND") != BACKEND:
-            continue
+    for backend, entry in our_backends().items():
         if isinstance(entry.get("QUEUES"), str):
             raise ConfigurationError("TASKS: QUEUES must be a list; put [ and ] around its value")
         names = list(dict.fromkeys(entry.get("QUEUES") or [DEFAULT]))
