@@ -1,5 +1,6 @@
 """How the process of ``zzol_consumers`` ends."""
 
+import os
 import signal
 
 import pytest
@@ -142,3 +143,43 @@ def bill(event):
         worker.kill(signal.SIGTERM)
     assert worker.wait(60) == 0
     assert worker.lines == ["calling old 1", "calling new 2"]
+
+
+@pytest.fixture
+def start_reloading(project, run_child, django_env, tmp_path):
+    """``start_reloading(consumers)`` returns the parent process, and the ID of its first child."""
+    (tmp_path / "manage.py").write_text(MANAGE)
+    migrate(f"sqlite:///{tmp_path}/other.db")
+    env = {"FOLDER": str(tmp_path), "SHUTDOWN_TIMEOUT": "1", "PYTHONUNBUFFERED": "1", **django_env}
+    parents = []
+
+    def start(consumers):
+        (tmp_path / "consumers.py").write_text(f"import os; print('loaded', os.getpid())\n{consumers}")
+        parents.append(run_child(tmp_path / "manage.py", "zzol_consumers", "billing", "--reload", **env))
+        return parents[-1], int(parents[-1].wait_for_line("loaded", 60).split()[1])
+
+    yield start
+    for parent in parents:
+        parent.kill(signal.SIGTERM)
+        parent.wait(60)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("to_both", [False, True], ids=["kill", "Ctrl-C"])
+def test_sigint_stops_a_reloading_worker_gracefully(start_reloading, redis_client, to_both):
+    add_numbers(redis_client, "A", [1])
+    parent, child = start_reloading(CONSUMERS.replace("time.sleep(600)", "time.sleep(0.5); print('done')"))
+    parent.wait_for_line("calling", 60)
+    if to_both:
+        os.kill(child, signal.SIGINT)
+    parent.kill(signal.SIGINT)
+    assert (parent.wait(15), parent.lines[-1]) == (0, "done")
+
+
+@pytest.mark.release
+def test_a_reload_follows_a_forced_exit(start_reloading, redis_client, tmp_path):
+    impatient = "import zzol_relay.consumers.tasks.overdue as overdue; overdue._MIN_GRACE_SECONDS = 0"
+    add_numbers(redis_client, "A", [1])
+    parent, _ = start_reloading(CONSUMERS.replace('"orders"', '"orders", timeout=0.2') + impatient)
+    wait_until(lambda: "has failed" in parent.errors.partition("could not stop in time")[2], 60)
+    wait_until(lambda: str(parent.lines).count("loaded") > 1 or (tmp_path / "consumers.py").touch(), 15)

@@ -33,6 +33,7 @@ def run_until_stopped(
     stop_within: float | None = None,
     watch: Callable[[], object] | None = None,
     is_program: bool = True,
+    survives_errors: bool = False,
 ) -> None:
     """Call ``start``, and call ``stop`` after SIGTERM, SIGINT or an error, which is then raised.
 
@@ -42,6 +43,7 @@ def run_until_stopped(
     default follows from the relays' ``shutdown_timeout``. A second signal ends the process immediately.
 
     Pass ``is_program=False`` if another program has called the command. It then goes on, unless a call is left running.
+    With ``survives_errors``, so does this program after an error.
     """
     if stop_within is None:
         stop_within = max(relay.settings.shutdown_timeout for relay in relays) + _EXIT_GRACE_SECONDS
@@ -68,7 +70,8 @@ def run_until_stopped(
             _log.info("stopping", extra={"signal": first.name})
     finally:
         stop()
-    if not is_program and not are_calls_running():
+    goes_on = not is_program or (survives_errors and isinstance(first, Exception))
+    if goes_on and not are_calls_running():
         forced_exit.cancel()
     if isinstance(first, BaseException):
         raise first

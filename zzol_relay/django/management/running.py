@@ -68,6 +68,7 @@ class RunningCommand(BaseCommand):
                     lambda: _stop(relays),
                     watch=restart_on_change if options.get("reload") else None,
                     is_program=self._is_program,
+                    survives_errors=bool(options.get("reload")),
                 )
         except RelayError as error:
             code, text = explain(error)
