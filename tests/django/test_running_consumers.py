@@ -95,3 +95,13 @@ def test_run_after_may_come_from_either_clock(run, tmp_path):
             assert [pass_time("4m"), pass_time("2m")] == [0, 1]
     """
     run_alone(run, tmp_path, body)
+
+
+def test_a_direct_event_may_precede_the_import_of_the_helpers(run, tmp_path):
+    body = """
+        publish("room:A", "said", "early")
+        from zzol_relay.django.testing import run_consumers
+
+        assert run_consumers() == 1
+    """
+    run_alone(run, tmp_path, body)

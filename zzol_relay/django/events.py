@@ -10,6 +10,7 @@ import dataclasses
 import uuid
 from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
+from importlib import import_module
 from typing import Any, Literal, overload
 
 from django.conf import settings
@@ -209,6 +210,9 @@ def _publish(event: Event, once: bool, using: str | None) -> str:
 
 
 def notify_published(alias: str, event: Event) -> None:
+    if in_tests():
+        # This registers the listener of run_consumers(), which the test may import only later.
+        import_module("zzol_relay.django.inline_outbox")
     for listener in tuple(publish_listeners):
         listener(alias, event)
 
