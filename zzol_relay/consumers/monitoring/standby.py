@@ -22,8 +22,8 @@ class StandbyNotice:
         if is_due and not self._is_logged:
             _log.warning(
                 "this process has held no shard for 30 seconds, so it is only a standby; to share the work, give the"
-                " stream more shards, with 'zzol-relay reshard STREAM 8' (in Django, 'manage.py zzol reshard STREAM 8')"
-                " and shards=8 in its declaration; to clear a backlog first, raise concurrency",
+                " stream at least one shard for each process, with 'zzol-relay reshard STREAM N' (in Django, 'manage.py"
+                " zzol reshard STREAM N') and shards=N in its declaration; to clear a backlog first, raise concurrency",
                 extra={"streams": ", ".join(sorted(streams))},
             )
         self._is_logged = is_due
