@@ -376,8 +376,11 @@ def play(scenario, handler, producer, start_process, restart, effects, redis_cli
     else:
         letters.discard(DeadLetterFilter())
     wait_until(lambda: "PENDING" not in column(engine, "SELECT status FROM zzol_inbox_dead_letter"))
+    expected = {key: channel.applied + channel.applied_later for key, channel in model.items()}
+    # A channel that was blocked may have a slow backlog. Once that is done, check that nothing more follows.
+    assert_effects(effects, model, expected)
     wait_until(lambda: all(group_is_done(redis_client, key=key) for key in shard_keys(redis_client)))
-    assert_effects(effects, model, {key: channel.applied + channel.applied_later for key, channel in model.items()})
+    assert_effects(effects, model, expected)
     declined = sorted(id_of(number) for channel in model.values() for number in channel.declined)
     assert sorted(letter.event_id for letter in letters.list()) == declined
     assert column(engine, GIVEN_UP) == given_up
