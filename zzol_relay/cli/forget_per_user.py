@@ -23,10 +23,10 @@ def forget_per_user(
     stream: Annotated[str, typer.Argument(metavar="STREAM", show_default=False, help="The name of the stream.")],
     by: Actor = None,
 ) -> None:
-    """Forget the names of a stream's per_user field that no running process uses.
+    """Forget the unused names of a stream's per_user field.
 
-    Hubs then stop filtering these fields, so wait until clients can't fetch their events anymore. The exit code is 1 if
-    no name is stored, or if all are in use.
+    A name is unused if no running process declares it. Hubs then stop filtering these fields, so wait until clients
+    can't fetch their events anymore. The exit code is 1 if no name is stored, or if all are in use.
     """
     with open_relay(options_of(context)) as relay:
         store = SettingsStore(process_of(relay).database, relay.settings)
