@@ -10,7 +10,7 @@ import os
 import random
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -21,7 +21,7 @@ from loadtest.chaos.shared import DURABLE, ActionLog, remember, stop_event, stre
 from loadtest.chaos.tasks import Service, declare_mail, declare_payout
 from loadtest.chaos.waits import wait_for_some
 from loadtest.chaos.webhook import declare_webhook
-from zzol_relay import InboundEvent, Relay, Settings
+from zzol_relay import Event, InboundEvent, Relay, Settings
 from zzol_relay.cli.logs import configure
 
 __all__: list[str] = []
@@ -56,7 +56,8 @@ def _relay(name: str, activities: Sequence[str], rng: random.Random) -> Relay:
         if "full-pages" in activities and _is_time_for_full_batches():
             _add_contention(session, rng)
         elif rng.random() < 0.1:
-            record = rng.choice([relay.record, relay.record_now])
+            ways: list[Callable[[Session, Event], Event]] = [relay.record, relay.record_now]
+            record = rng.choice(ways)
             remember(session, record(session, event.reply("answered", channel=f"{DURABLE}:re-{event.key}")))
         if "failing-handlers" in activities and rng.random() < 0.003:
             raise RuntimeError("this handler fails sometimes, on purpose")

@@ -48,4 +48,4 @@ async def test_confirmations_are_read(redis_server, redis_client):
     confirmations = Confirmations("zzol", run)
     hubs = await confirmations.confirming_hubs()
     assert hubs == {"s01": "a", "s02": "b"}
-    assert await confirmations.wait("5f0c1e9a7b3d2c48", hubs, deadline=time.monotonic()) == ["s02"]
+    assert await confirmations.wait("5f0c1e9a7b3d2c48", hubs, deadline=time.monotonic(), own=set) == ["s02"]
