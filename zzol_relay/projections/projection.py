@@ -277,6 +277,21 @@ class Projection(Mapping[str, S]):
         states = self._shard(key).states
         return "" if states is None else states.position
 
+    def rewound_at(self, key: str) -> int:
+        """Return when a channel's shard last started over from what Redis had kept, because no process had its states.
+
+        A state from before that time may lack its latest direct events, so compare it with your database.
+
+        Args:
+            key: The channel's key.
+
+        Returns:
+            The time in Unix milliseconds on Redis's clock. For a shard that was never rewound, this is when Redis
+            created it. It is 0 if the shard isn't loaded in this process.
+        """
+        states = self._shard(key).states
+        return 0 if states is None else states.rewound_at
+
     def change(self, entry: Entry) -> Change[S] | None:
         """Look up the change that a recent entry caused. Use this in a hub's ``render`` function.
 

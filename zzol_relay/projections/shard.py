@@ -327,7 +327,9 @@ class ProjectionShard(Generic[S]):
                 return True
         header = Header(self._epoch, self._basis, states.position, lease.now)
         metadata = msgspec.json.encode(
-            SnapshotMetadata(header, self._shards, self._began, states.seen, states.count, states.incomplete)
+            SnapshotMetadata(
+                header, self._shards, self._began, states.seen, states.count, states.incomplete, states.rewound_at
+            )
         )
         whole = self._saved is None or old.epoch != self._epoch
         changed: Mapping[str, S | InvalidState | None] = (
@@ -447,6 +449,7 @@ class ProjectionShard(Generic[S]):
         states.seen = metadata.seen or states.seen
         states.count = metadata.count
         states.incomplete = metadata.incomplete
+        states.rewound_at = metadata.rewound_at if header.epoch == epoch else entry_order(check.lost_to)[0]
         if header.position == check.moved:
             states.count = check.moved_count
         elif header.position == "0-0":

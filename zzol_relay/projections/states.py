@@ -55,6 +55,8 @@ class States(Generic[S]):
         """The number of entries ever added to the shard up to ``position``, including trimmed ones, if known."""
         self.incomplete = False
         """Whether entries were trimmed before they were applied."""
+        self.rewound_at = 0
+        """See ``Projection.rewound_at``."""
         self.recent: OrderedDict[str, Change[S]] = OrderedDict()
         self.unsaved: set[str] = set()
         """The keys of the channels that have received an entry since the last snapshot."""

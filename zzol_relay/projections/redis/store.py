@@ -57,6 +57,7 @@ class SnapshotMetadata(msgspec.Struct, frozen=True):
     seen: SeenEvents | None = None
     count: int | None = None
     incomplete: bool = False
+    rewound_at: int = 0
 
 
 class Lease(NamedTuple):
