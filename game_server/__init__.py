@@ -9,6 +9,7 @@ them, so a player can connect to any process. Read the files in this order:
 4. ``actions.py`` turns players' calls into events (``Projection.publish``).
 5. ``server.py`` authorizes subscriptions and sends room updates (``relay.hub``).
 6. ``presence.py`` detects disconnected players (``Hub.presence``).
+7. ``result_checks.py`` compares rooms with the database after Redis data loss (``Projection.rewound_at``).
 
 Supporting modules:
 

@@ -18,10 +18,11 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import msgspec
-from sqlalchemy import Engine, exc
+from sqlalchemy import Engine
 
 from game_server import messages
 from game_server.messages import refusal
+from game_server.rooms import is_waiting
 from game_server.rules import events
 from game_server.rules.effects import Refused
 from game_server.rules.games.base import Move
@@ -32,7 +33,7 @@ from game_server.rules.outages import is_overdue
 from game_server.rules.phases import definite_refusal
 from game_server.rules.settings import EDITION, Rules
 from game_server.rules.state import VISIBLE_AFTER_EXPIRY_MS, Room
-from game_server.storage import create_room
+from game_server.storage import DATABASE_OUTAGES, create_room
 from game_server.streams import ROOM, channel_of, room_event
 from game_server.upgrade.rooms import OldRooms
 from zzol_relay import BrokerError, PublishUncertainError, Relay
@@ -117,7 +118,7 @@ class Actions:
             # Drop moves that are certain to be refused. Publishing them would evict useful events from the history that
             # the projection keeps for client recovery.
             room = self._rooms.get(member.key)
-            if room is None or not definite_refusal(room, move.phase):
+            if room is None or not (definite_refusal(room, move.phase) or is_waiting(self._rooms, room)):
                 self._moves.append((member, method, move))
 
     async def publish_moves(self) -> None:
@@ -132,8 +133,8 @@ class Actions:
     def _clock(self, code: str) -> messages.Clock:
         room, now = self._rooms.get(code), self._rooms.now(code)
         # A missing heartbeat reveals a hung Redis before the projection's own commands time out.
-        stalled = not self._rooms.available or (room is not None and is_overdue(room, now))
-        return messages.Clock(now=now, stalled=stalled)
+        stands_still = room is not None and (is_overdue(room, now) or is_waiting(self._rooms, room))
+        return messages.Clock(now=now, stalled=stands_still or not self._rooms.available)
 
     async def _create(self, name: str, secret: str | None) -> messages.Seat:
         """Create a room. During a Redis outage, its event waits in the outbox and the room opens later."""
@@ -162,7 +163,7 @@ class Actions:
         try:
             async with self._creations:
                 return await asyncio.wrap_future(self._threads.submit(create_room, self._engine, self._relay, created))
-        except (exc.OperationalError, exc.InterfaceError, exc.TimeoutError) as error:
+        except DATABASE_OUTAGES as error:
             _log.warning("could not save a room, because the database is unavailable: %s", type(error).__name__)
             raise refusal("database") from error
 
@@ -171,7 +172,7 @@ class Actions:
             # Load the shard first: on a busy server, that can take longer than the one-second timeout below.
             await self._rooms.load(code)
         # Wait a moment: another process may have created the room just now.
-        room = await self._rooms.load(code, until=bool, timeout=1.0) if code else None
+        room = await self._rooms.load(code, until=self._is_ready, timeout=1.0) if code else None
         if room is None:
             raise refusal("no_room" if self._rooms.available else "unavailable")
         secret = secret or secrets.token_hex(16)
@@ -182,6 +183,9 @@ class Actions:
                 raise
         # Our copy of the room hadn't yet seen another server refuse this ID. Publishing has brought it up to date.
         return await self._take_seat(self._rooms.get(room.code) or room, name, secret)
+
+    def _is_ready(self, room: Room) -> bool:
+        return not is_waiting(self._rooms, room)
 
     async def _take_seat(self, room: Room, name: str, secret: str) -> messages.Seat:
         player = _player_id(room.secret, secret, room.barred)
@@ -211,6 +215,9 @@ class Actions:
 
     async def _publish(self, code: str, type_: str, data: msgspec.Struct) -> str:
         """Publish an event and return its entry ID once applied. Raise ``RefusedError`` if the rules refuse it."""
+        room = await self._rooms.load(code)
+        if room is not None and is_waiting(self._rooms, room):
+            raise refusal("unavailable")
         change = await self._rooms.publish(room_event(type_, code, data))
         if change.state is None:
             raise refusal("no_room")

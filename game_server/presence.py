@@ -9,6 +9,7 @@ from __future__ import annotations
 import random
 import time
 
+from game_server.rooms import is_waiting
 from game_server.rules.events import Connected, Disconnected, PlayerEvent, deterministic_id
 from game_server.rules.state import Room, Status
 from game_server.streams import channel_of, room_event
@@ -46,7 +47,7 @@ class Presence:
             room = self._rooms.get(code)
             if room is None or room.status is Status.DONE:
                 del self._next_check[code]
-            else:
+            elif not is_waiting(self._rooms, room):
                 self._next_check[code] = now + random.uniform(*_INTERVAL)
                 self._missing_since[code] = await self._correct(room, missing.get(code, {}))
 

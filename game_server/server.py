@@ -21,7 +21,8 @@ from game_server import messages
 from game_server.actions import Actions
 from game_server.messages import refusal
 from game_server.presence import Presence
-from game_server.rooms import project_rooms
+from game_server.result_checks import ResultChecks
+from game_server.rooms import is_waiting, project_rooms
 from game_server.rules.effects import Announced, Lost, Removed
 from game_server.rules.events import Heartbeat
 from game_server.rules.settings import Rules
@@ -73,7 +74,8 @@ class GameServer:
         max_connections: int = 10_000,
         routed: bool = False,
     ) -> None:
-        self.rooms = project_rooms(relay, self._room_changed, self._has_players)
+        unchecked: set[str] = set()
+        self.rooms = project_rooms(relay, self._room_changed, self._has_players, unchecked)
         self._actions = Actions(relay, engine, self.rooms, tokens, rules or Rules(), routed)
         self.hub = relay.hub(
             ROOM,
@@ -87,14 +89,16 @@ class GameServer:
             rpc=self._actions.call,
             send=self._actions.send,
             presence=True,
-            # A phone without a signal doesn't close its socket. These pings reveal it within 6 s.
-            limits=Limits(connections=max_connections, subscriptions=1, ping_interval=2, ping_timeout=2.5),
+            # A phone without a signal doesn't close its socket. These pings reveal it within 6 s, and still
+            # allow for a round trip of over 3 s.
+            limits=Limits(connections=max_connections, subscriptions=1, ping_interval=1.5, ping_timeout=4),
         )
         self.races: set[str] = set()
         """The rooms that get live frames."""
         self.task_failures = 0
         self._relay = relay
         self._presence = Presence(relay, self.rooms, self.hub)
+        self._checks = ResultChecks(engine, self.rooms, unchecked)
         self._live_groups = itertools.cycle(range(_LIVE_GROUPS))
         self._stalled = False
 
@@ -108,6 +112,7 @@ class GameServer:
                 self._actions.publish_moves: 0.02,
                 self._send_live_frames: 0.02,
                 self._presence.correct_rooms: 0.25,
+                self._checks.check_rooms: 0.25,
                 self._report_outage: 0.25,
                 self._actions.old_rooms.take_over: 0.25,
             }
@@ -121,6 +126,7 @@ class GameServer:
                     task.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
                 self._actions.close()
+                self._checks.close()
 
     # Called by the hub
 
@@ -129,7 +135,9 @@ class GameServer:
         messages.check_version(member.data)
 
         def knows_player(room: Room) -> bool:
-            return not room.lost and (room.player(member.user) is not None or member.user in room.barred)
+            if room.lost or is_waiting(self.rooms, room):
+                return False
+            return room.player(member.user) is not None or member.user in room.barred
 
         room = await self.rooms.load(member.key, timeout=3.0)
         if room is None or not knows_player(room):
@@ -140,14 +148,15 @@ class GameServer:
                 await self.rooms.publish(room_event("room.heartbeat", member.key, Heartbeat(room="")))
             room = await self.rooms.load(member.key, until=knows_player, timeout=_LOST_AFTER)
             if room is None or not knows_player(room):
-                raise refusal("not_in_room", "lost") if was_open and self.rooms.available else refusal("unavailable")
+                is_certain = was_open and self.rooms.available and not (room and is_waiting(self.rooms, room))
+                raise refusal("not_in_room", _why_unknown(room)) if is_certain else refusal("unavailable")
         _check_player(room, member)
         self.races.add(room.code)
         return True
 
     def _welcome(self, member: Member) -> Snapshot:
         room, now = self.rooms[member.key], self.rooms.now(member.key)
-        if room.lost:
+        if room.lost or is_waiting(self.rooms, room):
             # Another server may have a better copy. The client retries, and _admit() waits for that copy.
             raise refusal("unavailable")
         # The player may have been kicked since _admit() ran.
@@ -236,6 +245,11 @@ class GameServer:
                 self.task_failures += 1
                 _log.exception("background task %s failed and will be retried", step.__name__)
                 await asyncio.sleep(1.0)
+
+
+def _why_unknown(room: Room | None) -> str:
+    """Explain why a room doesn't know a player who has a token for it."""
+    return "lost" if room is None or room.lost else "forgotten"
 
 
 def _check_player(room: Room, member: Member) -> None:

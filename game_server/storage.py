@@ -6,13 +6,15 @@ threads.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import msgspec
 from sqlalchemy import Connection, Engine, bindparam, insert, select, update
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy.exc import IntegrityError, InterfaceError, OperationalError
+from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 from sqlalchemy.orm import Session
 
 from game_server.rules.events import Created, MinigameFinished, Recorded, RouletteFinished, deterministic_id
@@ -20,7 +22,9 @@ from game_server.streams import RESULTS, room_event
 from game_server.tables import CodeRow, MinigameRow, PayerRow, RoomRow, StandingRow
 from zzol_relay import InboundEvent, Relay
 
-__all__ = ["OUTBOX_EVENTS", "create_room", "write_results"]
+__all__ = ["DATABASE_OUTAGES", "OUTBOX_EVENTS", "create_room", "saved_results", "write_results"]
+
+DATABASE_OUTAGES = (OperationalError, InterfaceError, PoolTimeoutError)
 
 OUTBOX_EVENTS = frozenset({"room.created", "minigame.recorded", "roulette.recorded"})
 """The event types recorded here. All others involve no database change, so they are published directly."""
@@ -72,6 +76,19 @@ def write_results(relay: Relay) -> None:
         event_id = None if is_conflict else deterministic_id(saved.room, "recorded", saved.game)
         type_ = event.type.replace("finished", "recorded")
         relay.record(session, room_event(type_, event.data["code"], saved, event_id=event_id))
+
+
+def saved_results(engine: Engine, rooms: Collection[str]) -> dict[str, list[Recorded]]:
+    """Return a confirmation for each saved result of these rooms, by room ID."""
+    minigames = select(MinigameRow.room, MinigameRow.number).where(MinigameRow.room.in_(rooms))
+    payers = select(PayerRow.room, PayerRow.player).where(PayerRow.room.in_(rooms))
+    saved: dict[str, list[Recorded]] = {room: [] for room in rooms}
+    with engine.connect() as connection:
+        for room, number in connection.execute(minigames):
+            saved[room].append(Recorded(room=room, game=number))
+        for room, payer in connection.execute(payers):
+            saved[room].append(Recorded(room=room, game=0, payer=payer))
+    return saved
 
 
 def _write_minigame(connection: Connection, result: MinigameFinished) -> Recorded | None:

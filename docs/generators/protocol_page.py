@@ -77,7 +77,16 @@ _ANSWERS = (
      "pick again."),
     ("A player has two tabs", "Both can play with the same token. The player is marked as away 3 s after both close."),
     ("A player who left returns", "The token works again once the room is DONE, so that the player can see who pays."),
-    ("Redis loses a room that no server has", "The room closes for good. Subscribing fails with `not_in_room: lost`."),
+    (
+        "Redis restarts, and no server has the room in memory",
+        "The room is `unavailable` until MySQL answers. It then resumes from what Redis has kept, with a new `rewound`"
+        " and new face-down cards. If your join was lost, subscribing fails with `not_in_room: forgotten`, and you can"
+        " join again.",
+    ),
+    (
+        "Redis has lost that room, or one of its saved results",
+        "The room closes for good. Subscribing fails with `not_in_room: lost`.",
+    ),
     ("A player is kicked", "The player is unsubscribed, but can rejoin as a new player."),
     ("The room is an hour old", "It becomes DONE (`ended`: `expired`), even during a game."),
     ("Redis is unavailable", "Joins and actions in a room fail with `unavailable`, or with `uncertain` if they may "

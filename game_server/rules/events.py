@@ -17,6 +17,7 @@ from game_server.rules.settings import Rules
 
 __all__ = [
     "DID_NOT_FINISH",
+    "Checked",
     "Closed",
     "Connected",
     "Created",
@@ -200,6 +201,13 @@ class Recorded(msgspec.Struct, frozen=True, gc=False, kw_only=True):
     room: str
     game: Count
     payer: str | None = None
+
+
+class Checked(msgspec.Struct, frozen=True, gc=False, kw_only=True):
+    """The room's saved results were sent again, after Redis may have lost events at the time ``rewound_at``."""
+
+    room: str
+    rewound_at: Count
 
 
 class Standing(msgspec.Struct, frozen=True, gc=False, kw_only=True):

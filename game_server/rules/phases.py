@@ -26,6 +26,7 @@ __all__ = [
     "go_on",
     "phase_closes",
     "play",
+    "redeal",
     "stop_waiting_for",
     "unrecorded_results",
 ]
@@ -74,6 +75,13 @@ def stop_waiting_for(room: Room, player: str, entry: Entry) -> Room:
     if room.playing is None or room.edition < 2:
         return room
     return _continue_game(room, GAMES[room.playing].leave(room.game, player, _now(room, entry)), entry)[0]
+
+
+def redeal(room: Room, entry: Entry) -> Room:
+    """Replace the running minigame's secrets, which events that Redis has lost may have revealed."""
+    if room.playing is None or room.edition < 3:
+        return room
+    return replace(room, game=GAMES[room.playing].redeal(room.game, _now(room, entry)))
 
 
 def play(room: Room, player: str, move: Move, entry: Entry) -> Step | Refusal:

@@ -57,6 +57,7 @@ EVENT_TYPES: dict[str, type[msgspec.Struct]] = {
     "room.heartbeat": events.Heartbeat,
     "room.expired": events.Expired,
     "room.closed": events.Closed,
+    "room.checked": events.Checked,
     "minigame.recorded": events.Recorded,
     "roulette.recorded": events.Recorded,
 }
@@ -176,6 +177,10 @@ def _change_without_player(room: Room, data: Any, entry: Entry) -> Step:
             if not losses.has_result(room, data):
                 return losses.close_as_lost(room), (Lost(),)
             return replace(room, recorded=(*room.recorded, data.game)), (Announced(entry.type, {"game": data.game}),)
+        case events.Checked():
+            if not losses.needs_check(room, data.rewound_at):
+                return room, ()
+            return phases.redeal(replace(room, checked=data.rewound_at), entry), (Announced(entry.type, {}),)
         case events.PhaseElapsed():
             closes = phases.phase_closes(room)
             if data.phase != room.phase or closes is None or entry.milliseconds < closes:

@@ -9,12 +9,12 @@ from msgspec import Meta
 
 __all__ = ["EDITION", "RoomSettings", "Rules"]
 
-EDITION = 2
+EDITION = 3
 """The edition of the rules for new rooms.
 
 All processes must compute the same room from the same entries, including entries that an earlier release has already
 applied. A room therefore keeps its edition, and a rule that changes the outcome of an entry checks ``Room.edition``.
-Edition 1 is that of release 1.11.
+Edition 1 is that of release 1.11, and edition 2 that of 2.1.
 """
 
 Milliseconds = Annotated[int, Meta(ge=0, le=3_600_000)]

@@ -76,6 +76,7 @@ class Room(msgspec.Struct, frozen=True, gc=False, kw_only=True):
     - ``playing`` is the name of the running minigame, and ``game`` is its state.
     - ``recorded`` lists the numbers of the results saved in the database, with 0 for the roulette.
     - ``heard`` is the last time that the game could take input, and ``resumes`` is the end of the latest pause.
+    - ``checked`` is the time of the latest data loss after which the room was found to have all saved results, or 0.
     - ``lost`` means that the room was closed because Redis lost some of its events (see ``losses``).
     """
 
@@ -104,6 +105,7 @@ class Room(msgspec.Struct, frozen=True, gc=False, kw_only=True):
     recorded: tuple[int, ...] = ()
     payer: str | None = None
     ended: Literal["played", "empty", "expired"] | None = None
+    checked: int = 0
     lost: bool = False
 
     def player(self, player_id: str) -> Player | None:

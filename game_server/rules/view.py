@@ -54,6 +54,7 @@ class RoomView(msgspec.Struct, frozen=True, gc=False):
     - `phase` numbers the current step of the game. Send it with moves, `start` and `next`.
     - `ends` is the phase's deadline, if any.
     - `resumes` is set after an outage. Until that time, the game is paused and moves are refused.
+    - `rewound` is the last time that a server failure may have undone the latest events, if any.
     - `game` is the running minigame's state, and `playable` lists all minigames.
     - `you` is your player ID in `welcome`, and null elsewhere.
     - `payer` is the player who pays, and `recorded` is true once that result is saved.
@@ -65,6 +66,7 @@ class RoomView(msgspec.Struct, frozen=True, gc=False):
     began: int
     ends: int | None
     resumes: int | None
+    rewound: int | None
     expires: int
     players: tuple[PlayerView, ...]
     settings: RoomSettings
@@ -93,6 +95,7 @@ def public_view(room: Room, for_player: str | None = None, *, at: int | None = N
         began=room.began,
         ends=room.ends,
         resumes=room.resumes,
+        rewound=room.checked or None,
         expires=room.expires,
         players=tuple(
             PlayerView(

@@ -21,8 +21,8 @@ const flying = document.getElementById("stickers");
 const connection = new GameConnection();
 const game = {
   connection,
-  room: null,
-  me: null,
+  room: connection.bill,
+  me: connection.bill?.you ?? null,
   /** Why the player is back on the home screen, as a key in words.js. */
   notice: null,
   act,
@@ -34,7 +34,7 @@ const game = {
 
 const GAMES = { cards: ["cards", cards], racing: ["race", race] };
 
-const GONE = { kicked: "kicked", away: "awayTooLong", left: "leftRoom", leftGame: "leftGame", over: "over", lost: "roomLost", unknown: "noSeat" };
+const GONE = { kicked: "kicked", away: "awayTooLong", left: "leftRoom", leftGame: "leftGame", over: "over", lost: "roomLost", forgotten: "forgotten", unknown: "noSeat" };
 
 let shown = null;
 let shownKey = "";
@@ -169,12 +169,11 @@ connection.addEventListener("event", ({ detail }) => {
 });
 connection.addEventListener("live", ({ detail }) => shown?.live?.(detail));
 connection.addEventListener("gone", ({ detail: { why, code } }) => {
-  // Keep showing a finished room's last screen, because it says who pays. A lost room can no longer save that.
-  const isFinal = game.room?.status === "DONE" && (why !== "lost" || game.room.recorded);
-  if (isFinal && why !== "left") return;
+  // Keep showing a finished room's last screen, because it says who pays, unless a failure has undone that result.
+  if (game.room?.status === "DONE" && !["left", "lost", "forgotten"].includes(why)) return;
   // A player who came for another room, or for a new one, needn't hear that an old room has closed.
-  const isOldNews = isReturning && linkedCode() !== code && (invitation || why === "over" || why === "lost");
-  goHome(isOldNews ? null : GONE[why], why === "away" ? code : null);
+  const isOldNews = isReturning && linkedCode() !== code && (invitation || ["over", "lost", "forgotten"].includes(why));
+  goHome(isOldNews ? null : GONE[why], why === "away" || why === "forgotten" ? code : null);
 });
 
 foot.append(

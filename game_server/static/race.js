@@ -20,6 +20,7 @@ export function race(game) {
   const rows = new Map();
   let taps = 0;
   let last = 0;
+  let rewound = null;
 
   const press = (event) => {
     event.preventDefault();
@@ -55,8 +56,10 @@ export function race(game) {
       const runner = h("span.runner", null, cup(room, player.id));
       const speed = h("span.speed");
       lanes.append(h("li", { style: { "--seat": colorOf(room, player.id) }, className: player.id === game.me ? "me" : "" }, h("span.racer", null, nameOf(player)), h("span.lane", null, runner), speed));
-      rows.set(player.id, { runner, speed });
+      rows.set(player.id, { runner, speed, furthest: 0 });
     }
+    if (room.rewound !== rewound) for (const row of rows.values()) row.furthest = 0;
+    rewound = room.rewound;
     element.style.setProperty("--racers", String(rows.size));
     const hasStarted = game.connection.now() >= start - 50;
     const running = hasStarted && !game.pausedFor;
@@ -92,7 +95,9 @@ export function race(game) {
     for (const [id, [position, speed, finish]] of Object.entries(racers)) {
       const row = rows.get(id);
       if (!row) continue;
-      row.runner.style.setProperty("--at", String(position / length));
+      // The server notices an outage only after the cups have slid on. They wait there for the race to catch up.
+      row.furthest = Math.max(row.furthest, position);
+      row.runner.style.setProperty("--at", String(row.furthest / length));
       row.runner.style.setProperty("--fast", String(running && finish == null ? Math.min(1, (speed - 3) / 40) : 0));
       row.runner.classList.toggle("home", finish != null);
       const tag = finish == null ? absence(game.player(id)) : null;

@@ -7,15 +7,17 @@ const VERSION = 2;
 const KEY = "zzol.seat";
 /** The last seat that the player gave up during a game. The room's link uses it to show who pays. */
 const LEFT_KEY = "zzol.left";
+/** The last view of a room whose payer was saved. It's final, so the page shows it whatever the server says later. */
+const BILL_KEY = "zzol.bill";
 const SECRET_KEY = "zzol.secret";
 /** A join link can include the room's shard, so that a guest's first connection reaches the right server. */
 const LINKED_SHARD = /^\?shard=\d/.test(location.search) ? parseInt(location.search.split("=")[1], 10) : null;
 
 // A dead signal doesn't close the socket, so the page keeps asking for the time. In milliseconds:
-/** The time between a response and the next probe. */
+/** The time between two probes. They overlap if the connection is slow. */
 const PROBE_INTERVAL = 1500;
-/** Warn the player if a probe takes this long. */
-const SILENT_AFTER = 2500;
+/** Warn the player after this long without a response. */
+const SILENT_AFTER = 4000;
 /** Give up on the socket after this much more silence. */
 const RECONNECT_AFTER = 5000;
 /** Retry a subscription at least this often, to be back before the countdown after an outage ends. */
@@ -26,9 +28,11 @@ const nameOf = ({ code, message, temporary }) => (code === 111 ? "rate" : /^\w+(
 
 /** Emits "state", "waiting", "welcome", "event", "live" and "gone". */
 export class GameConnection extends EventTarget {
+  /** The saved bill of the room that the page's link leads to, if any. */
+  bill = loadBill();
   /** The server's `Seat`. Once the room has been seen, `isPlaying` says whether its game was running. */
-  seat = load();
-  #offset = null; #stalled = false; #silent = false; #subscribed = false; #timer;
+  seat = this.bill ? null : load();
+  #offset = null; #stalled = false; #silent = false; #subscribed = false; #timer; #probes;
   #shard = this.seat?.shard ?? LINKED_SHARD;
   #secret = loadSecret();
   #hub = new Connection(() => `${location.origin.replace("http", "ws")}/ws${this.query}`, { onState: () => this.#hubChanged() });
@@ -74,10 +78,16 @@ export class GameConnection extends EventTarget {
   post(message) { this.#hub.send(message); }
 
   forget() {
+    this.#giveUpSeat();
+    this.bill = null;
+    remove(BILL_KEY);
+  }
+
+  #giveUpSeat() {
     if (this.seat) this.#hub.unsubscribe(`room:${this.seat.code}`);
     this.seat = null;
     this.#subscribed = false;
-    try { sessionStorage.removeItem(KEY); localStorage.removeItem(KEY); } catch { /* private mode */ }
+    remove(KEY);
   }
 
   #sit(seat) {
@@ -125,7 +135,7 @@ export class GameConnection extends EventTarget {
         // This page is older than the server. Keep the seat and close the connection, which prompts for a reload.
         if (reason.startsWith("version:")) return this.#hub.close();
         const why = reason.replace("not_in_room: ", "");
-        if (["left", "kicked", "away", "over", "lost"].includes(why)) return this.#lose(why);
+        if (["left", "kicked", "away", "over", "lost", "forgotten"].includes(why)) return this.#lose(why);
         // A token expires (code 109) only after its room has closed.
         this.#lose(code === 109 ? "over" : "unknown");
       },
@@ -133,6 +143,11 @@ export class GameConnection extends EventTarget {
   }
 
   #receive(message) {
+    if (this.bill) return;
+    if (message.room?.recorded) {
+      this.bill = { ...message.room, you: this.seat.player };
+      save(BILL_KEY, this.bill);
+    }
     if (message.room && this.seat.isPlaying !== (message.room.ends != null)) {
       this.seat.isPlaying = message.room.ends != null;
       save(KEY, this.seat);
@@ -147,34 +162,44 @@ export class GameConnection extends EventTarget {
     const { code, isPlaying } = this.seat;
     const mayPay = why === "left" && isPlaying;
     if (mayPay) save(LEFT_KEY, this.seat);
-    this.forget();
-    this.#emit("gone", { why: mayPay ? "leftGame" : why, code });
+    this.#giveUpSeat();
+    if (!this.bill) this.#emit("gone", { why: mayPay ? "leftGame" : why, code });
+    this.#emit("state");
   }
 
   #hubChanged() {
     const { state } = this.#hub;
     clearTimeout(this.#timer);
+    clearInterval(this.#probes);
     this.#silent = false;
     if (state !== "open") this.#subscribed = false;
-    if (state === "open") { this.#probe(); this.#renew(); }
+    if (state === "open") {
+      this.#probes = setInterval(() => this.#probe(), PROBE_INTERVAL);
+      this.#probe();
+      this.#expectResponse();
+      this.#renew();
+    }
     // The usual backoff can be longer than the countdown after an outage, so retry sooner during a game.
     if (state === "closed" && this.seat?.isPlaying) this.#after(1000 + Math.random() * 1000, () => this.#hub.reconnect());
     this.#emit("state");
   }
 
-  async #probe() {
-    const sent = performance.now();
+  #expectResponse() {
     this.#after(SILENT_AFTER, () => {
       this.#silent = true;
       this.#after(RECONNECT_AFTER, () => this.#hub.reconnect());
       this.#emit("state");
     });
+  }
+
+  async #probe() {
+    const sent = performance.now();
     const clock = await this.#hub.rpc("time", {}).catch(() => null);
     if (this.#hub.state !== "open") return;
     const took = performance.now() - sent;
     // A slow response, such as one that waited for a frozen tab, says little about the server's clock.
     if (clock && (took < 1000 || this.#offset === null)) this.#offset = clock.now + took / 2 - Date.now();
-    this.#after(PROBE_INTERVAL, () => this.#probe());
+    this.#expectResponse();
     if (this.#silent) { this.#silent = false; this.#emit("state"); }
     this.#setStalled(clock?.stalled ?? this.#stalled);
   }
@@ -189,8 +214,22 @@ export class GameConnection extends EventTarget {
   #emit(type, detail) { this.dispatchEvent(new CustomEvent(type, { detail })); }
 }
 
+function read(key) {
+  try { return JSON.parse(sessionStorage.getItem(key) ?? localStorage.getItem(key)); } catch { return null; }
+}
+
+function remove(key) {
+  try { for (const storage of [sessionStorage, localStorage]) storage.removeItem(key); } catch { /* private mode */ }
+}
+
+/** Once a room has expired, its link may lead to a new room, so only a reload still shows the bill. */
+function loadBill() {
+  const bill = read(BILL_KEY);
+  const isReload = performance.getEntriesByType("navigation")[0]?.type === "reload";
+  return bill && bill.code === linkedCode() && (isReload || Date.now() < bill.expires) ? bill : null;
+}
+
 function load() {
-  const read = (key) => { try { return JSON.parse(sessionStorage.getItem(key) ?? localStorage.getItem(key)); } catch { return null; } };
   const left = read(LEFT_KEY);
   return read(KEY) ?? (left?.code === linkedCode() ? left : null);
 }

@@ -81,6 +81,9 @@ class Minigame(Protocol[_S]):
     def postpone(self, state: _S, delay: int) -> _S:
         """Move every time in the state forward by ``delay`` milliseconds, because the game was paused."""
 
+    def redeal(self, state: _S, now: Now) -> _S:
+        """Replace whatever is still hidden, because players may have seen it before Redis lost events."""
+
     def scores(self, state: _S) -> Mapping[str, int]:
         """Return every player's score. Only called after the game ends."""
 

@@ -18,8 +18,6 @@ from game_server.rules.refusals import Refusal
 
 __all__ = ["Card", "CardGame", "CardSettings", "CardState", "Pick", "score"]
 
-_ADDITIONS = tuple(range(-40, 41, 5))
-_FACTORS = (4, 2, -1)
 _CARDS = 9
 
 
@@ -45,6 +43,10 @@ class Card(msgspec.Struct, frozen=True, gc=False, array_like=True):
     value: int
 
 
+_ADDITIONS = tuple(Card("add", value) for value in range(-40, 41, 5))
+_FACTORS = tuple(Card("times", value) for value in (4, 2, -1))
+
+
 class CardState(msgspec.Struct, frozen=True, gc=False, kw_only=True):
     """The card game's state. Stage 0 is the introduction, odd stages are rounds, and even stages reveal the cards.
 
@@ -65,6 +67,16 @@ def score(hand: tuple[Card, ...]) -> int:
     return sum(card.value for card in hand if card.kind == "add") * math.prod(
         card.value for card in hand if card.kind == "times"
     )
+
+
+def _draw(now: Now, *, face_up: Collection[Card]) -> list[Card]:
+    """Draw the shuffled cards that make a round's deck together with those that are ``face_up``."""
+    drawn: list[Card] = []
+    for cards, count in ((_ADDITIONS, 7), (_FACTORS, 2)):
+        available = [card for card in cards if card not in face_up]
+        already_drawn = len(cards) - len(available)
+        drawn += now.random.sample(available, count - already_drawn)
+    return now.random.sample(drawn, len(drawn))
 
 
 class CardGame:
@@ -115,19 +127,27 @@ class CardGame:
         assert state.ends is not None
         return msgspec.structs.replace(state, ends=state.ends + delay)
 
+    def redeal(self, state: CardState, now: Now) -> CardState:
+        """Replace the cards that nobody has picked in this round."""
+        if not self.takes_moves(state):
+            return state
+        places = list(zip(state.deck, state.owners, strict=True))
+        new = _draw(now, face_up=[card for card, owner in places if owner is not None])
+        return msgspec.structs.replace(
+            state, deck=tuple(new.pop() if owner is None else card for card, owner in places)
+        )
+
     def elapsed(self, state: CardState, now: Now) -> CardState:
         """Reveal the cards, start the next round, or end the game."""
         if state.stage % 2:
             return self._reveal(state, now)
         if state.stage == 2 * state.settings.rounds:
             return msgspec.structs.replace(state, stage=state.stage + 1, ends=None)
-        cards = [Card("add", value) for value in now.random.sample(_ADDITIONS, 7)]
-        cards += [Card("times", value) for value in now.random.sample(_FACTORS, 2)]
         return msgspec.structs.replace(
             state,
             stage=state.stage + 1,
             ends=now.at + state.settings.round,
-            deck=tuple(now.random.sample(cards, _CARDS)),
+            deck=tuple(_draw(now, face_up=())),
             owners=(None,) * _CARDS,
         )
 

@@ -138,6 +138,10 @@ class RacingGame:
         assert state.ends is not None
         return msgspec.structs.replace(state, start=state.start + delay, ends=state.ends + delay)
 
+    def redeal(self, state: RaceState, now: Now) -> RaceState:
+        """Change nothing, because a race has no secrets."""
+        return state
+
     def unfinished(self, state: RaceState) -> Collection[str]:
         """Return the racers who didn't cross the line within the time limit."""
         return [player for player, racer in state.racers.items() if racer.finish > state.settings.limit * 1_000]

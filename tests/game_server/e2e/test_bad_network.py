@@ -7,6 +7,7 @@ from urllib.parse import urlsplit
 
 import pytest
 import pytest_asyncio
+import redis
 
 from game_server import presence, server
 from game_server.rules.settings import Rules
@@ -49,6 +50,18 @@ class Party:
         await asyncio.to_thread(self.redis.kill)
         await self._running.aclose()
         await self.start()
+
+    async def go_back_to_the_snapshot(self, while_down=lambda: None):
+        """Restart Redis from its last ``SAVE``, and the only server."""
+        await asyncio.to_thread(self.redis.kill)
+        await self._running.aclose()
+        while_down()
+        await asyncio.to_thread(self.redis.start)
+        await self.start()
+
+    def save_redis(self):
+        with redis.Redis.from_url(self.redis.url) as client:
+            client.save()
 
     async def phone(self, path="", **options):
         network = self._stack.enter_context(TcpProxy("127.0.0.1", urlsplit(self._url).port))
@@ -293,6 +306,9 @@ async def test_a_finished_room_stays_closed_after_redis_and_the_server_restart(p
     await asyncio.to_thread(party.redis.start)
     await until(lambda: ann.byes, timeout=30)
     await bob.page.wait_for_function("() => !localStorage.getItem('zzol.seat')")
+    await bob.page.wait_for_selector("#connection[data-state=open]")
+    assert await bob.page.inner_text(".bill") == bill
+    await bob.page.reload()
     assert await bob.page.inner_text(".bill") == bill
 
     cy = await party.phone(ann.code)
@@ -392,3 +408,76 @@ async def test_a_page_that_reloads_at_a_new_server_gets_the_game_that_another_se
     await asyncio.to_thread(party.redis.start)
     await bob.page.click(".playing >> nth=4")
     await ann.until(lambda room: any(room["game"]["owners"]))
+
+
+async def test_a_saved_bill_outlasts_an_old_redis(party, sqlite_engine):
+    await party.start(SHORT)
+    ann, bob = await party.host_and_guest()
+    party.save_redis()
+    await ann.ask(op="start", phase=0)
+    await bob.page.wait_for_selector(".lead:has-text('Result saved')")
+    bill = await bob.page.inner_text(".bill")
+    await party.go_back_to_the_snapshot(lambda: execute(sqlite_engine, "DELETE FROM zzol_outbox_event"))
+    await bob.page.wait_for_function("() => !localStorage.getItem('zzol.seat')")
+    assert await bob.page.inner_text(".bill") == bill
+    await bob.page.reload()
+    assert await bob.page.inner_text(".bill") == bill
+    await bob.page.click("#next")
+    await bob.screen("home")
+    assert bob.problems == []
+
+
+async def test_players_are_told_when_an_old_redis_undoes_their_picks(party):
+    await party.start()
+    ann, bob = await party.host_and_guest()
+    await ann.ask(op="start", phase=0)
+    await ann.until(lambda room: room["game"] and room["game"]["picking"])
+    party.save_redis()
+    await bob.page.click(".playing >> nth=4")
+    await bob.page.wait_for_selector(".playing.mine")
+    await party.go_back_to_the_snapshot()
+    await bob.page.wait_for_selector(".toast:has-text('undone the latest moves')")
+    await bob.page.click(".playing >> nth=4")
+    await bob.page.wait_for_selector(".playing.mine")
+
+
+async def test_a_guest_whom_an_old_redis_has_forgotten_is_told_and_can_rejoin(party):
+    await party.start()
+    ann = await party.phone()
+    code = await ann.create("Ann")
+    party.save_redis()
+    bob = await party.phone(code)
+    await bob.join("Bob")
+    await bob.page.click("#ready")
+    await ann.page.click("#start:not(:disabled)")
+    await bob.screen("cards")
+    await party.go_back_to_the_snapshot()
+    await ann.page.wait_for_selector(".toast:has-text('A server failure has removed Bob')")
+    assert "You can join it again" in await bob.page.inner_text(".notice")
+    await bob.join("Bob")
+    assert await bob.page.inner_text(".bigcode") == code
+
+
+@pytest.mark.timed
+async def test_a_phone_with_a_round_trip_of_three_seconds_stays_connected(party):
+    await party.start()
+    ann, bob = await party.host_and_guest()
+    bob.network.delay(1.5)
+    await bob.page.click("#ready")
+    await ann.until(lambda room: not room["players"][1]["ready"])
+    await bob.page.wait_for_selector("#ready:has-text('I’m ready')")
+    await bob.page.wait_for_selector("#connection[data-state=open]")
+    connections = bob.network.connections
+    await bob.page.evaluate(
+        """() => {
+            window.states = [];
+            const badge = document.getElementById('connection');
+            new MutationObserver(() => states.push(badge.dataset.state)).observe(badge, { attributes: true });
+        }"""
+    )
+    for label in ("not ready", "I’m ready", "not ready"):
+        await bob.page.click("#ready")
+        await bob.page.wait_for_selector(f"#ready:has-text('{label}')")
+    assert set(await bob.page.evaluate("states")) == {"open"}
+    assert bob.network.connections == connections
+    assert ann.room["players"][1]["connected"]

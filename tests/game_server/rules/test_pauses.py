@@ -1,6 +1,9 @@
 """An outage pauses the game, and costs no player anything."""
 
+from collections import Counter
+
 import pytest
+from msgspec.structs import replace
 
 from game_server.rules.effects import Announced
 from game_server.rules.state import Status
@@ -78,3 +81,20 @@ def test_a_quiet_lobby_is_no_outage():
     play.outage(60_000)
     play.act("room.started", "p0", phase=0)
     assert play.state.resumes is None
+
+
+@pytest.mark.parametrize("edition", [2, 3])
+def test_face_down_cards_are_dealt_again_once_after_a_loss_from_edition_3_on(edition):
+    play = started("cards")
+    play.room = replace(play.state, edition=edition)
+    play.wait()
+    play.move("p0", "pick", card=4)
+    before = play.state.game
+    checked = {"room": play.state.id, "rewound_at": play.now + 1}
+    assert play.append("room.checked", checked) == [Announced("room.checked", {})]
+    after = play.state.game
+    assert (after.deck != before.deck) == (edition == 3)
+    assert (after.deck[4], after.owners) == (before.deck[4], before.owners)
+    assert Counter(card.kind for card in set(after.deck)) == {"add": 7, "times": 2}
+    assert play.append("room.checked", checked) == []
+    assert play.state.game == after
