@@ -34,6 +34,7 @@ html_theme_options = {
 }
 
 DOCS = Path(__file__).resolve().parent
+ARCHIVE = DOCS.parent / "HISTORY.md"
 INCLUDE = re.compile(r"(?m)^```\{include} (?P<path>\S+)\n```$")
 LINK = re.compile(r"\[(?P<text>[^][]+)]\((?P<path>[\w./-]+)(?P<anchor>#[\w-]+)?\)")
 
@@ -56,8 +57,8 @@ def with_site_links(text, file, page):
         target = (file.parent / link["path"]).resolve()
         target = including_pages().get(target, target)
         is_source_code = target.suffix != ".md" and not target.is_relative_to(DOCS)
-        if is_source_code and file != page:
-            # The notes for contributors name many modules, which are read in a clone.
+        if (is_source_code and file != page) or target == ARCHIVE:
+            # The archive, and the many modules that the notes for contributors name, are read in a clone.
             return link["text"]
         return f"[{link['text']}]({os.path.relpath(target, page.parent)}{link['anchor'] or ''})"
 
