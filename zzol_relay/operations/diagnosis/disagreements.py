@@ -146,9 +146,9 @@ def _different_per_user(running: Sequence[_Process], effective_settings: Effecti
             yield _warning(
                 f"setting:{key}",
                 f"Hubs disagree about the per_user field of stream {stream}: {_format_by_value(key, by_field)}.",
-                "Hubs filter all of these fields, but releases before 2.0 filter only their own. Correct the per_user"
-                " rules and restart the hubs. To rename the field, see docs/clients/private-data.md. If you removed"
-                f" the rule on purpose, run 'zzol-relay forget-per-user {stream}'.",
+                "Hubs filter all of these fields. Correct the per_user rules and restart the hubs. To rename the"
+                " field, see docs/clients/private-data.md. If you removed the rule on purpose, run"
+                f" 'zzol-relay forget-per-user {stream}'.",
             )
 
 
