@@ -1,12 +1,14 @@
-"""Failures of tasks that refund, as releases 2.1 and 2.2 store them. Never edit a sample: users have such data."""
+"""What release 2.2 stores, and 2.1's failures of tasks that refund. Never edit a sample: users have such data."""
 
 import pytest
+from sqlalchemy import text
 
 from tests.support.consumers import FAST, ORDERS, add_entry, add_replays
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
-from zzol_relay import GiveUp, migrate
+from zzol_relay import GiveUp, Settings, migrate
+from zzol_relay.hub.private_data.private_fields import PrivateFields
 
 pytestmark = [pytest.mark.upgrades, pytest.mark.regular, ON_ONE_DATABASE]
 
@@ -92,3 +94,14 @@ def test_a_retry_from_2_1_is_refunded_only_if_its_refund_has_begun(give_up_error
     add_entry(redis_client, "A", 1, id=EVENT_ID, sequence=1)
     done, _ = run()
     assert done == effects
+
+
+async def test_the_former_names_of_a_private_field_stay_private(engine, database):
+    migrate(engine)
+    row = r'{"values":{"streams.room.per_user":"cards","streams.room.per_user_names":"[\"cards\",\"hands\"]"}}'
+    with engine.begin() as connection:
+        insert = "INSERT INTO zzol_relay_duty (name, holder, progress) VALUES ('settings', '0123456789abcdef', :row)"
+        connection.execute(text(insert), {"row": row})
+    fields = PrivateFields(database, Settings(), list)
+    await fields.read()
+    assert fields.of("room") == {"cards", "hands"}

@@ -9,9 +9,11 @@ import redis
 
 from zzol_relay import Settings
 from zzol_relay.base.redis.entry import Entry, ids_before_republish
+from zzol_relay.hub.control.server_subscriptions import Options
 from zzol_relay.hub.redis.announcements import Directive
 from zzol_relay.hub.redis.confirmations import Confirmations
 from zzol_relay.outbox.redis.hints import HintReader
+from zzol_relay.projections.redis.store import ProjectionStore
 
 pytestmark = pytest.mark.upgrades
 
@@ -33,6 +35,13 @@ def test_a_directive_asks_for_confirmation():
     assert msgspec.json.decode(stored, type=Directive).confirm
 
 
+def test_a_subscription_keeps_where_it_starts():
+    stored = b'{"action":"subscribe","id":"5f0c","user":"eve","channel":"guild:A","entry":"17-2","start_offset":41}'
+    directive = msgspec.json.decode(stored, type=Directive)
+    assert (directive.entry, directive.start_offset) == ("17-2", 41)
+    assert msgspec.json.decode(b'{"id":"5f0c","start_offset":41}', type=Options) == Options(id="5f0c", start_offset=41)
+
+
 async def test_confirmations_are_read(redis_server, redis_client):
     reports = {"s01": '{"name":"a","confirms":true}', "s02": '{"name":"b","confirms":true}', "s03": '{"name":"1.11"}'}
     redis_client.zadd("zzol:{hubs}", dict.fromkeys(reports, 9_000_000_000_000))
@@ -49,3 +58,12 @@ async def test_confirmations_are_read(redis_server, redis_client):
     hubs = await confirmations.confirming_hubs()
     assert hubs == {"s01": "a", "s02": "b"}
     assert await confirmations.wait("5f0c1e9a7b3d2c48", hubs, deadline=time.monotonic(), own=set) == ["s02"]
+
+
+async def test_a_snapshot_says_when_it_was_rewound(redis_server, redis_client):
+    header = '{"epoch":"5f0c1e9a7b3d2c48","basis":[1800000000000,4],"position":"1800000009000-0","saved":1800000010000}'
+    notes = f'{{"header":{header},"shards":1,"began":"","seen":null,"count":7,"rewound_at":1800000005000}}'
+    redis_client.hset("zzol:{room:0}:projection:totals:1", mapping={"snapshot": header, "notes": notes, "state:A": "3"})
+    with closing(ProjectionStore(Settings(redis_url=redis_server.url), "totals", 1)) as store:
+        metadata, states = await store.read("zzol:{room:0}")
+    assert (metadata.rewound_at, states) == (1_800_000_005_000, {"A": b"3"})

@@ -73,3 +73,14 @@ def test_a_confirmation_with_another_payer_closes_the_room():
     play.wait_for(Status.DONE)
     play.append("roulette.recorded", b'{"room":"c7d6f997-644d-524c-b3f4-cedb04cd376e","game":0,"payer":"p7"}')
     assert play.state.lost
+
+
+def test_a_room_is_checked_once_for_each_loss():
+    saved = PAUSED_RACE.replace('"edition":2', '"edition":3, "checked":1800000020000')
+    room = restore(msgspec.json.decode(saved, type=Room))
+    play = Play(room=room, now=room.last[0], number=room.last[1])
+    assert not play.append(
+        "room.checked", b'{"room":"c7d6f997-644d-524c-b3f4-cedb04cd376e","rewound_at":1800000020000}'
+    )
+    assert play.append("room.checked", b'{"room":"c7d6f997-644d-524c-b3f4-cedb04cd376e","rewound_at":1800000026000}')
+    assert play.state.checked == 1_800_000_026_000
