@@ -1,6 +1,7 @@
 """A relay stays out of another deployment's streams, and never out of its own.
 
 Most of these tests use SQLite, where a database's location is its path and a dump is a copy of its file.
+``test_admission_table.py`` has the situations that depend on a server's name or address.
 """
 
 import json
@@ -117,7 +118,7 @@ async def test_a_stopped_deployment_counts_until_it_is_no_longer_listed(live, da
     live.stop()
     staging = databases("staging")
     relay = relay_on(staging, start=False)
-    with pytest.raises(ConfigurationError, match=f"delete the Redis key {LIST}"):
+    with pytest.raises(ConfigurationError, match="gone for good"):
         async with relay:
             pass
     redis_client.delete(LIST)
@@ -317,18 +318,21 @@ def test_one_database_under_two_names(live, production, tmp_path, relay_on, redi
 
 
 def test_a_switchover_after_a_clean_stop_needs_no_wait(live, production, databases, relay_on):
-    replica = databases("replica", copy_of=production)
     live.stop()
+    replica = databases("replica", copy_of=production)
     relay_on(replica).publish_sync("room:A", "tap")
 
 
 @pytest.mark.release
 def test_a_failover_while_the_old_processes_cannot_write(live, production, databases, relay_on, monkeypatch):
     monkeypatch.setattr("zzol_relay.app.admission.ANNOUNCE_INTERVAL_SECONDS", 1.0)
+    read_only = OperationalError("", {}, OSError("read-only"))
+    detector = process_of(live).recovery.detector
+    with detector._lock:
+        monkeypatch.setattr(detector._store, "save_timeline", mock.Mock(side_effect=read_only))
     replica = databases("replica", copy_of=production)
     relay = relay_on(replica)
     assert conflict(relay)
-    read_only = OperationalError("", {}, OSError("read-only"))
     with mock.patch.object(process_of(live).instances, "beat", side_effect=read_only):
         publishes(relay, replica, "B")
         relay.publish_sync("room:A", "tap")
@@ -348,9 +352,9 @@ def test_production_returns_to_an_empty_redis_after_staging(kind, live, producti
 
 @pytest.mark.release
 def test_production_is_recognized_after_its_server_has_restarted(live, production, databases, relay_on):
-    staging = databases("staging", copy_of=production)
     live.stop()
-    announced(relay_on(staging))
+    staging = databases("staging", copy_of=production)
+    assert not conflict(relay_on(staging))
     origin = "JSON_SET(CAST(progress AS TEXT), '$.origin', 'before')"
     execute(production, f"UPDATE zzol_relay_duty SET progress = CAST({origin} AS BLOB) WHERE name = 'timeline'")
     live.start().publish_sync("room:A", "tap")

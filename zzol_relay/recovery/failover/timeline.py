@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
 
 import msgspec
@@ -56,6 +56,9 @@ class Identity(msgspec.Struct, frozen=True):
 
     def has_location_of(self, other: Identity) -> bool:
         return self.tables == other.tables and (self.server == other.server or self.address == other.address)
+
+    def was_replica_of(self, other: Identity, replicated: Collection[str]) -> bool:
+        return other.server_id in replicated and other.tables == self.tables
 
 
 class UnconfirmedScan(msgspec.Struct, frozen=True):
@@ -257,11 +260,10 @@ def classify_databases(
     for counter in counters:
         other = counter.identity
         is_at_our_location = own.has_location_of(other) or any(other.origin == each.origin for each in used)
-        was_our_primary = other.server_id in replicated and other.tables == own.tables
         is_original = counter in continued
         if other.deployment != own.deployment:
             (dropped if is_at_our_location else unrelated).append(counter)
-        elif is_at_our_location or was_our_primary or (is_original and was_restored):
+        elif is_at_our_location or own.was_replica_of(other, replicated) or (is_original and was_restored):
             own_and_replaced.append(counter)
         elif is_original:
             originals.append(counter)
@@ -275,14 +277,30 @@ def _continuations(timeline: Timeline | None, counters: Collection[OriginCounter
 
     For example, if production restarts after a backup, it has a new origin that the backup's timeline doesn't name.
     """
-    first = next((counter for counter in counters if timeline and counter.identity.origin == timeline.origin), None)
-    if first is None:
+    if timeline is None:
         return []
+    first = next((counter for counter in counters if counter.identity.origin == timeline.origin), None)
+    if first is None:
+        # Redis has lost that counter, but may have those of later origins.
+        return [each for each in counters if timeline.was_saved_in(each.identity) and each.count >= timeline.count]
     return [
         counter
         for counter in counters
         if counter.identity.has_location_of(first.identity) and counter.count >= first.count
     ]
+
+
+def original_ahead_of(own: Identity, saved: Timeline | None, counters: Sequence[OriginCounter]) -> OriginCounter | None:
+    """Return the counter of the database that our tables were copied from, if it has got further than the copy.
+
+    Return None if we have taken its place. A server's name doesn't show that, because two pods can have the same one.
+    """
+    originals = [each for each in _continuations(saved, counters) if each.identity.deployment == own.deployment]
+    for other in (each.identity for each in originals):
+        if own.tables == other.tables and (own.address == other.address or own.is_on_server_of(other)):
+            return None
+    ahead = [each for each in originals if saved and each.count > saved.count]
+    return max(ahead, key=lambda each: each.at, default=None)
 
 
 class Step(Enum):

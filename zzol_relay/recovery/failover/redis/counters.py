@@ -54,11 +54,11 @@ class OriginCounters:
             except RedisError as error:
                 raise BrokerUnavailableError(describe(error)) from error
         now = min(int(seconds) * 1000 + int(microseconds) // 1000 for seconds, microseconds in times)
-        counters = []
-        with suppress(msgspec.DecodeError):
-            for at, counter in msgspec.json.decode(stored or "{}", type=dict[str, tuple[str, str]]).values():
-                counters.append(msgspec.structs.replace(msgspec.json.decode(counter, type=OriginCounter), at=int(at)))
-        return now, counters
+        return now, _decode(stored)
+
+    def read_without_time(self) -> list[OriginCounter]:
+        """Return the counters. Unlike ``read``, this works while other nodes of a cluster are down."""
+        return _decode(ask(self._servers, self._key, [("GET", self._key)])[0])
 
     def write(
         self, counter: OriginCounter, *, if_missing: bool = False, read_before: Sequence[OriginCounter] = ()
@@ -68,6 +68,14 @@ class OriginCounters:
         arguments = (counter.identity.origin, msgspec.json.encode(counter), str(_MAX_COUNTERS), str(_TTL_MS))
         flag = "1" if if_missing else ""
         ask(self._servers, self._key, [("EVAL", _ORIGIN_COUNTERS, "1", self._key, *arguments, flag, newest)])
+
+
+def _decode(stored: str | None) -> list[OriginCounter]:
+    counters = []
+    with suppress(msgspec.DecodeError):
+        for at, counter in msgspec.json.decode(stored or "{}", type=dict[str, tuple[str, str]]).values():
+            counters.append(msgspec.structs.replace(msgspec.json.decode(counter, type=OriginCounter), at=int(at)))
+    return counters
 
 
 class RedisId:
