@@ -543,6 +543,35 @@ def test_a_restart_that_loses_nothing_resets_nobody(engine, relay, epoch, redis_
 
 
 @pytest.mark.extended
+@ON_ONE_DATABASE
+@pytest.mark.parametrize("redis_is", ["empty", pytest.param("older than the backup", marks=pytest.mark.release)])
+def test_a_restore_that_redis_cannot_show_ends_the_durable_epoch_once(
+    redis_is, engine, relay, epoch, redis_client, database_server, database
+):
+    epoch()
+    old_keys = {} if redis_is == "empty" else {"zzol:origins": redis_client.get("zzol:origins")}
+    record(relay, engine, count=2)
+    first = epoch()
+    restore = back_up(engine)
+    record(relay, engine, count=3)
+    epoch()
+    restore()
+    restart(database_server, relay)
+    database.dispose()
+    redis_client.flushall()
+    for key, value in old_keys.items():
+        redis_client.set(key, value)
+
+    second = epoch()
+    assert second != first
+    record(relay, engine)
+    assert epoch() == second
+    assert relay.dead_letters.audit() == [], "a reported restore would let a copy take over"
+    redis_client.flushall()
+    assert epoch() == second, "Redis alone has no effect on the epoch"
+
+
+@pytest.mark.extended
 @pytest.mark.regular
 @ON_ONE_DATABASE
 def test_the_command_for_a_redis_that_has_lost_the_evidence(engine, relay, epoch, redis_client, database_url):

@@ -36,7 +36,8 @@ consumers can skip them and operators can review them. Stored data and some iden
   readers, and makes Redis reject all events that were prepared in an earlier epoch.
 - *List* copies the undone entries to ``outbox_undone``, oldest first. If Redis has accepted a new event as the
   successor of an undone one, the new entry is listed as *replaced* and its row is reset to pending.
-- *Save* advances the timeline, and starts a new epoch in each durable stream hit by the failover.
+- *Save* advances the timeline, and starts a new epoch in each durable stream hit by the failover. Without evidence, it
+  does so for all of them if the origin has changed and Redis has lost the former origin's last rounds.
 - *Open* unblocks the shards, and makes Redis forget every channel's last sequence number in the streams hit by the
   failover. The database must then confirm the order of each channel's next event, as it does after Redis data loss.
   Until a channel passes its old sequence number, its entries carry the ``reusedsequence`` and ``replay`` fields, so

@@ -56,8 +56,8 @@ _WAITS = {
     ),
     Step.WAIT_FOR_ORIGINAL: (
         "this database is an older copy of {tables} on {server}, and uses the same Redis. Events that reuse a"
-        " sequence number from the original wait in the outbox. If this database replaces the original, run"
-        " 'zzol-relay database-restored'. Otherwise, give it another key_prefix"
+        " sequence number from the original wait in the outbox. Give this database another key_prefix. Only if the"
+        " original is gone for good and this database replaces it, run 'zzol-relay database-restored'"
     ),
 }
 
@@ -97,6 +97,16 @@ class _Round:
         return (
             self.timeline.rewound_for_copy(self.counters, self.state.identity.deployment) == self.state.timeline.value
         )
+
+    @property
+    def may_hide_restore(self) -> bool:
+        """Whether the database server has restarted or changed, and Redis has lost the former one's last rounds."""
+        saved = self.state.timeline.value
+        if saved is None or saved.origin == self.state.identity.origin:
+            return False
+        former = [each for each in self.counters if each.identity.origin == saved.origin]
+        # The counter is one behind if the last round was interrupted after its commit.
+        return not any(each.checked_to >= saved.checked_to or each.count + 1 >= saved.count for each in former)
 
     @property
     def scans_until(self) -> int:
@@ -476,7 +486,9 @@ class SetbackDetector:
             location=identity.location,
         )
         self._saved_count = None
-        if not self._store.save_timeline(round_.state, timeline, renew=new_setbacks):
+        # Clients of durable streams may be ahead of a restored database, even if Redis has no evidence of it.
+        renew = {*new_setbacks, *round_.state.durable} if round_.may_hide_restore else new_setbacks
+        if not self._store.save_timeline(round_.state, timeline, renew=renew):
             return False
         counter = OriginCounter(
             identity=identity, count=timeline.count, process=self._process, shards=round_.shards, checked_to=round_.now
