@@ -122,19 +122,21 @@ have found it.
 When a durable client may reload
 --------------------------------
 
-A durable client may reload its room only after a setback. Until all setbacks are reconciled, it may reload any number
-of times, because the hubs and the database can disagree about its position.
+A durable client may reload its room only after a setback, or after a restart or failover of the database around which
+Redis lost data. Until all setbacks are reconciled, it may reload any number of times, because the hubs and the database
+can disagree about its position.
 
 Once the client has loaded its room after reconciliation and subscribed from that position, another reload needs one of
 these reasons:
 
 - The client hasn't yet passed the highest undone sequence number (5 in the example). An undone entry may therefore have
   put the client or its hub ahead of the database.
-- The stream has a new epoch, which invalidates the client's position. The verdict allows up to three such reloads:
+- The stream has a new epoch, which invalidates the client's position. The verdict counts such reloads:
   - One is always allowed, because the hub or backend may have read the position before reconciliation and delivered it
     late.
   - One more is allowed if the relay detects a setback again, as it can when Redis is restored from a backup.
   - One more is allowed if the operator runs ``database-restored``.
+  - One more is allowed for each such restart or failover, because the relay can't tell it from a restore.
 
 Some clients fetch their position through the SDK's ``get_state`` callback. The test can't see their epochs, so it only
 checks how often they reload.

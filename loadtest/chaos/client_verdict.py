@@ -116,8 +116,8 @@ class _ClientVerifier:
     def _needless_loads(self) -> Iterator[Finding]:
         """Find unjustified reloads.
 
-        Only two of the causes in docs/reference/hub-reference.md can occur in a run: lost commits, and an offset
-        above the channel's last sequence number.
+        Only these causes can occur in a run: lost commits, a restart of the database that the relay can't tell from a
+        restore, and an offset above the channel's last sequence number.
 
         Until the relay has reconciled the setbacks, the hubs and the database disagree, so a client's position may be
         rejected several times. A position obtained later may be rejected only because of a new epoch.
@@ -150,12 +150,12 @@ class _ClientVerifier:
         count = 1
         # Allow another if the relay detected a setback again later. It stores the detection time first, and starts the
         # new epoch only after listing the undone events.
-        if all(settled < evidence.last_noticed for _, settled in unsettled):
+        if unsettled and all(settled < evidence.last_noticed for _, settled in unsettled):
             count += 1
         # If Redis lost data before reconciliation, the operator runs ``database-restored``, which starts another epoch.
         if any(during(evidence.lossy, since, settled) for since, settled in unsettled):
             count += 1
-        return count
+        return count + len(evidence.possible_restores)
 
     def _may_be_ahead_of_database(self, span: Span) -> bool:
         """Return whether the client's offset may exceed the channel's last sequence number in the database.
@@ -450,7 +450,9 @@ class _ClientVerifier:
         return self._client.subscribed and span is self._client.spans[-1]
 
     def _is_after_a_setback(self, span: Span) -> bool:
-        return any(setback.began <= span.began for setback in self._evidence.setbacks)
+        """Return whether the database has lost commits before this span, or the relay may have had to assume so."""
+        times = [*(setback.began for setback in self._evidence.setbacks), *self._evidence.possible_restores]
+        return any(time <= span.began for time in times)
 
     def _case(self, event_id: str, excuse: Excuse | None = None) -> Case:
         return Case(self._path, f"{self._client.name} {self._client.channel}", event_id, excuse)

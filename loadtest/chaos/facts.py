@@ -286,6 +286,7 @@ class Evidence:
     - ``kills``: the periods in which processes were killed.
     - ``expired_claims``: the times at which a worker requeued rows that a poller had claimed but never marked.
     - ``setbacks``: the failovers and restores in which the database lost commits.
+    - ``possible_restores``: when the database server restarted or changed, if Redis may also have lost data.
     - ``reshards``: the resharding operations.
     """
 
@@ -333,6 +334,7 @@ class Evidence:
     settled: Handled | None = None
     receipts: Mapping[str, str | None] = dataclasses.field(default_factory=dict)
     decisive_calls: Mapping[str, Call] | None = None
+    possible_restores: Sequence[float] = ()
 
     @functools.cached_property
     def sent(self) -> dict[str, Direct]:

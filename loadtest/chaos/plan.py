@@ -89,6 +89,8 @@ SETBACKS = {
 """The faults that ``Plan.setbacks`` enables."""
 UNDOING = ("mysql-lagging-failover", "mysql-restore")
 """The setbacks in which the database loses commits."""
+SERVER_CHANGES = ("mysql-restart", "mysql-switchover", "mysql-failover", "mysql-lagging-failover")
+"""The faults after which the database runs on another server, or on one with another start time."""
 MISTAKES = {
     "stray-redis-process": "an extra producer and its worker briefly use Redis database /1 instead of /0",
     "wrong-redis-deploy": "a deploy uses Redis database /1, and is rolled back soon after the relay has moved there",

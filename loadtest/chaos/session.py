@@ -37,7 +37,17 @@ from loadtest.chaos.accounts import Account, Topic, coverage_gaps
 from loadtest.chaos.evidence import collect, count_actions
 from loadtest.chaos.facts import Evidence, Finding, Period, during, settled_at
 from loadtest.chaos.operations import UNDONE, Operator
-from loadtest.chaos.plan import DEPLOYS, MISTAKES, SETBACKS, SILENCES, UNDOING, Plan, operations, schedule
+from loadtest.chaos.plan import (
+    DEPLOYS,
+    MISTAKES,
+    SERVER_CHANGES,
+    SETBACKS,
+    SILENCES,
+    UNDOING,
+    Plan,
+    operations,
+    schedule,
+)
 from loadtest.chaos.shared import CALM, DURABLE, GENTLE, ActionLog, streams
 from loadtest.chaos.stack import Stack, stop_all
 from loadtest.chaos.tasks import MAIL, PAYOUT
@@ -57,6 +67,8 @@ _MARGIN = 0.05
 """Producers continue until each reader's verified share is this far above the minimum, since it may still drop."""
 _MAX_POSTPONE_SECONDS = 150.0
 """The longest that a Redis data loss is postponed while the relay reconciles the first setback."""
+_MAX_SECONDS_BETWEEN_ROUNDS = 30.0
+"""How long other faults may keep the workers from comparing the database with Redis."""
 _GROUPS = {"consumer": "chaos", "webhook": "chaos-webhook", MAIL: MAIL, PAYOUT: PAYOUT}
 _UNREADABLE = (redis.RedisError, SQLAlchemyError, RelayError, OSError)
 
@@ -373,6 +385,14 @@ def _lossy(plan: Plan, happened: Sequence[Occurrence]) -> list[Period]:
     return [(one.began, one.over) for one in happened if plan.loses_entries(one.fault.kind)]
 
 
+def _possible_restores(plan: Plan, happened: Sequence[Occurrence]) -> list[float]:
+    """Return when the database server restarted or changed, if Redis may have lost data around the same time."""
+    lossy = _lossy(plan, happened)
+    margin = _MAX_SECONDS_BETWEEN_ROUNDS
+    changes = [one for one in happened if one.fault.kind in SERVER_CHANGES]
+    return [one.began for one in changes if during(lossy, one.began - margin, one.over + margin)]
+
+
 def _copies(happened: Sequence[Occurrence]) -> dict[Period, Period]:
     """Map the period of each Redis restore to the period in which its backup was made."""
     copies = {}
@@ -425,6 +445,7 @@ def _gather(
         alerts=alerts,
         notices=notices,
         lossy=lossy,
+        possible_restores=_possible_restores(plan, happened),
         split=[(one.began, one.over) for one in happened if plan.has_two_primaries(one.fault.kind)],
     )
 

@@ -476,6 +476,9 @@ def test_a_projection_applies_only_one_of_two_undone_sequences_of_an_event():
         pytest.param(["", ""], {}, False, id="again and again, in unknown epochs"),
         pytest.param(["newer", "newest"], {"lossy": [(6.0, 6.5)]}, True, id="the operator reports the restore"),
         pytest.param(["", "", ""], {"lossy": [(6.0, 6.5)]}, False, id="the operator reports it only once"),
+        pytest.param(["newer", "newest"], {"possible_restores": [11.0]}, True, id="both servers restart"),
+        pytest.param(["", "", ""], {"possible_restores": [11.0]}, False, id="both servers restart only once"),
+        pytest.param(["new"], {"possible_restores": [11.0]}, False, id="a restart without a new epoch"),
         pytest.param(["newer", "newest"], {"last_noticed": 8.2}, True, id="the relay notices the setback again"),
         pytest.param(
             ["new", "new", "new"],
@@ -495,6 +498,15 @@ def test_a_durable_client_needs_a_reason_for_each_load(epochs, changes, has_reas
     loads = loads_again(*((12.0 + place, epoch) for place, epoch in enumerate(epochs)))
     findings = findings_of(replace(PAST_THE_SETBACK, **loads, **changes))
     assert findings == ([] if has_reasons else ["durable_client lost "])
+
+
+@pytest.mark.parametrize(("restarts", "findings"), [([1.0], []), ([20.0], ["durable_client lost "])])
+def test_without_a_setback_a_durable_client_loads_again_only_after_both_servers_restart(restarts, findings):
+    (client,) = (each for each in plain.GOOD.clients if each.durable)
+    (span,) = client.spans
+    reloaded = Span(10.0, max(got.offset for got in span.events), epoch="new")
+    clients = [replace(client, spans=[span, reloaded])]
+    assert findings_of(replace(plain.GOOD, clients=clients, possible_restores=restarts)) == findings
 
 
 def test_a_position_that_a_durable_client_may_never_have_used_needs_no_reason():
