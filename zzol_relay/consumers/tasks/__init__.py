@@ -4,7 +4,8 @@ Read ``calls`` first, which explains the three steps: check, call and record.
 
 1. ``runner``: overlaps the three steps, and shares their transactions among many events.
 2. ``execution``: the steps themselves, for live events and replays.
-3. ``function``: calls the function with its timeout. ``overdue`` tracks the threads that have exceeded it.
+3. ``function``: calls the function with its timeout. ``thread_ends`` wakes the event loop when a ``def`` returns, and
+   ``overdue`` tracks the threads that have exceeded the timeout.
 4. ``callbacks``: runs ``on_success`` as a consumer runs its handler, which replaces the record.
 
 **A call that has succeeded isn't repeated if only its record fails.** ``results`` remembers what the function returned,

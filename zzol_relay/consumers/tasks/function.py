@@ -22,6 +22,7 @@ from zzol_relay.consumers.handler_calls import converting_exit_exceptions, raise
 from zzol_relay.consumers.monitoring.handler_span import SpanOf
 from zzol_relay.consumers.monitoring.handler_timer import frames_of_thread, traceback_of
 from zzol_relay.consumers.targets import Task
+from zzol_relay.consumers.tasks.thread_ends import ThreadEnds
 from zzol_relay.consumers.timeouts import HandlerTimeoutError, RepeatedCancel
 from zzol_relay.consumers.unfinished_work import await_result, wait_for_result
 
@@ -53,6 +54,7 @@ class TaskFunction:
         self._task = task
         self._span_of = span_of
         self._threads: ResilientExecutor | None = None
+        self._ends: ThreadEnds
 
     @property
     def runs_on_threads(self) -> bool:
@@ -61,6 +63,7 @@ class TaskFunction:
     def start(self, concurrency: int) -> None:
         if not is_async_callable(self._task.function):
             self._threads = ResilientExecutor(f"task-{self._name}-call", concurrency)
+            self._ends = ThreadEnds()
 
     def stop(self) -> None:
         """Shut down the thread pool without interrupting running calls."""
@@ -84,12 +87,21 @@ class TaskFunction:
         call = ThreadCall()
         run = contextvars.copy_context().run
         try:
-            running = loop.run_in_executor(threads, call_isolated, loop, run, self._call_sync, event, call)
+            running = threads.submit(call_isolated, loop, run, self._call_sync, event, call)
         except RuntimeError as error:
             raise RetryLater("the process can't start a thread for the call", after=_NO_THREAD_SECONDS) from error
-        if self._task.timeout is not None:
-            await _watch(call, running, self._task.timeout, on_overdue)
-        result = await running
+        ended = self._ends.of(running)
+        try:
+            if self._task.timeout is not None:
+                await _watch(call, ended, self._task.timeout, on_overdue)
+            await ended
+        except BaseException:
+            running.cancel()
+            raise
+        if running.cancelled():
+            # The pool was shut down before the call got a thread.
+            raise asyncio.CancelledError
+        result = running.result()
         if call.error is not None:
             raise call.error
         return result
@@ -133,18 +145,14 @@ class TaskFunction:
         raise HandlerTimeoutError(problem).with_traceback(traceback)
 
 
-async def _watch(call: ThreadCall, running: asyncio.Future[Any], seconds: float, on_overdue: OnOverdue) -> None:
+async def _watch(call: ThreadCall, ended: asyncio.Future[None], seconds: float, on_overdue: OnOverdue) -> None:
     """Wait until the call has ended or is overdue. Its wait for a thread doesn't count."""
-    try:
-        while not running.done():
-            left = seconds if call.began is None else call.began + seconds - time.monotonic()
-            if left <= 0:
-                on_overdue(call)
-                return
-            await asyncio.wait([running], timeout=left)
-    except BaseException:
-        running.cancel()
-        raise
+    while not ended.done():
+        left = seconds if call.began is None else call.began + seconds - time.monotonic()
+        if left <= 0:
+            on_overdue(call)
+            return
+        await asyncio.wait([ended], timeout=left)
 
 
 def _finished(result: Any) -> Any:
