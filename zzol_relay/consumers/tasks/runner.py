@@ -53,7 +53,7 @@ class _Unit:
     batch: LaneBatch
     claim: str = ""
     """The ID of an event without a key. No lane keeps two copies of such an event apart."""
-    parts: deque[Part] = dataclasses.field(default_factory=deque)
+    parts: list[Part] = dataclasses.field(default_factory=list)
     expires_at: float = 0.0
     is_live: bool = False
     waits_ended: int = 0
@@ -232,7 +232,7 @@ class TaskRunner(ConsumerRunner):
             # Let each lane check for itself, which finds the one at fault.
             checked = [[] for _ in plain]
         for unit, parts in zip(plain, checked, strict=True):
-            unit.parts.extend(parts)
+            unit.parts = parts
         # Count from the end of the check, or a slow database would make every check too old to use.
         expires_at = time.monotonic() + _FRESH_SECONDS
         for unit in units:
@@ -466,7 +466,7 @@ class TaskRunner(ConsumerRunner):
         self._finish(*results)
         for unit, result in zip(units, results, strict=True):
             if result.keeps_lane:
-                unit.parts.popleft()
+                del unit.parts[0]
                 unit.batch = dataclasses.replace(unit.batch, entries=unit.batch.entries[len(result.handled) :])
                 self._lanes.mark_unstarted(unit.batch)
                 self._queue(unit)
