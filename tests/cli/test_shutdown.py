@@ -24,3 +24,19 @@ else:
 @pytest.mark.parametrize(("role", "code"), [("command", 1), ("caller", 0)])
 def test_only_a_commands_own_process_is_ended(role, code, run_child):
     assert run_child(PROGRAM, role).wait() == code
+
+
+FREEZING = """
+import gc, os, signal, sys
+from zzol_relay.cli.shutdown import run_until_stopped
+
+before = gc.get_freeze_count()
+run_until_stopped([], lambda: os.kill(os.getpid(), signal.SIGTERM), lambda: None, stop_within=60,
+                  is_program=sys.argv[1] == "command")
+sys.exit(3 if gc.get_freeze_count() > before else 4)
+"""
+
+
+@pytest.mark.parametrize(("role", "code"), [("command", 3), ("caller", 4)])
+def test_only_a_commands_own_process_exempts_its_modules_from_garbage_collection(role, code, run_child):
+    assert run_child(FREEZING, role).wait() == code

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import threading
 from collections.abc import Callable, Sequence
@@ -47,6 +48,9 @@ def run_until_stopped(
     """
     if stop_within is None:
         stop_within = max(relay.settings.shutdown_timeout for relay in relays) + _EXIT_GRACE_SECONDS
+    if is_program:
+        # Keep the garbage collector from rescanning the imported modules, which slows down draining a backlog.
+        gc.freeze()
     reasons = StopReasons()
 
     def run(work: Callable[[], object]) -> None:

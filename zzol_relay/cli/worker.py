@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import gc
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from importlib.util import find_spec
@@ -77,8 +76,6 @@ def worker(
         on_loop = RelayOnLoop(relay)
         run, stop = on_loop.run, on_loop.stop
         stop_within = None
-    # Keep the garbage collector from rescanning the imported modules, which slows down draining a backlog.
-    gc.freeze()
 
     def check_and_run() -> None:
         _check_schema(relay)

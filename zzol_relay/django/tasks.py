@@ -128,9 +128,12 @@ def run_job(queue: Queue, event: InboundEvent) -> None:
         if datetime.now(UTC) < due + _UNKNOWN_JOB_WAIT:
             raise RetryLater(problem, after=_UNKNOWN_JOB_RETRY_SECONDS) from cause
         raise GiveUp(problem) from cause
+    # using() validates the task again, for which Django creates a backend in each call's new context.
+    if (task.backend, task.queue_name) != (queue.backend, queue.name):
+        task = task.using(backend=queue.backend, queue_name=queue.name)
     started_at = timezone.now()
     result = _result(
-        task.using(backend=queue.backend, queue_name=queue.name),
+        task,
         event.data["args"],
         event.data["kwargs"],
         id=str(event.event_id),
