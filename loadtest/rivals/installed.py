@@ -25,6 +25,7 @@ INSTALL = {
     "faststream": f"pip install --target {HOME} --no-deps faststream-sqlbroker==0.1.0a11 faststream==0.7.8"
     " fast-depends==3.1.0",
     "dramatiq": f"pip install --target {HOME} --no-deps dramatiq==2.2.1",
+    "django-tasks-db": f"pip install --target {HOME} --no-deps django-tasks-db==0.13.0",
     "debezium": f"pip install --target {HOME} --no-deps pydbzengine==3.6.3.0",
 }
 _NEEDS = {
@@ -35,6 +36,7 @@ _NEEDS = {
     "pactix": ("pactix", ""),
     "faststream": ("faststream_sqlbroker", ""),
     "dramatiq": ("dramatiq", ""),
+    "django-tasks-db": ("django_tasks_db", ""),
     "debezium": ("pydbzengine", "javac"),
 }
 
