@@ -2,6 +2,8 @@
 
 import asyncio
 import functools
+from datetime import timedelta
+from unittest import mock
 
 import pytest
 from sqlalchemy import text
@@ -54,6 +56,19 @@ def test_run_consumers_follows_a_chain_of_consumers_again_and_again(relay, engin
     relay.publish_sync("room:B", "direct")
     asyncio.run(run_consumers(relay, timeout=TIMEOUT))
     assert seen(engine) == ["recorded", "direct"]
+
+
+def test_later_polls_publish_a_handlers_due_timer_without_a_full_run_each(relay, engine, monkeypatch):
+    monkeypatch.setattr("zzol_relay.testing.consuming._FULL_RUN_INTERVAL_SECONDS", TIMEOUT)
+    relay.consumer("mails", stream="mail")(save)
+    relay.consumer("rooms", stream="room")(
+        lambda session, event: relay.record(session, "mail:ann", "due", at=timedelta(0))
+    )
+    record(relay, engine, "recorded")
+    with mock.patch.object(relay, "run_once", wraps=relay.run_once) as run_once:
+        asyncio.run(run_consumers(relay, timeout=TIMEOUT))
+    assert seen(engine) == ["due"]
+    assert run_once.call_count == 2
 
 
 async def test_an_async_consumer_that_begins_at_the_end(engine, make_relay):

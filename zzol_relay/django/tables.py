@@ -11,7 +11,7 @@ from typing import Any
 
 from django.db import connections, router
 
-from zzol_relay.base.database.tables import Tables
+from zzol_relay.base.database.tables import shared_tables
 from zzol_relay.django.config import configs
 from zzol_relay.django.databases import engine_of, is_test_in_memory
 from zzol_relay.django.live_server import live_server_id
@@ -52,7 +52,7 @@ def flush_statements(alias: str) -> list[str]:
     config = configs().get(alias)
     if config is None or config.settings.schema is not None:
         return []
-    tables = Tables(config.settings.table_prefix, None)
+    tables = shared_tables(config.settings.table_prefix, None)
     chosen = [tables.outbox, tables.scheduled, tables.inbox_dead_letter, tables.failure]
     if in_tests():
         reset_relays()

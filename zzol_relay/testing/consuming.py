@@ -26,6 +26,8 @@ from zzol_relay.testing.clock import running_clock
 from zzol_relay.testing.publishing import count_unpublished
 
 _POLL_INTERVAL_SECONDS = 0.005
+_FULL_RUN_INTERVAL_SECONDS = 0.25
+"""How often to call ``run_once`` while there is nothing to publish. It also checks for data loss, which is slow."""
 _MAX_REPLAYS = 1000
 
 consumer_checks: WeakKeyDictionary[Relay, Callable[[Relay], None]] = WeakKeyDictionary()
@@ -104,6 +106,7 @@ class Progress:
         ]
         self._positions: list[str] | None = None
         """Each group's last-read entry ID at the previous poll, or None if that poll found work."""
+        self._full_run_at = 0.0
         self._replays: set[int] = set()
         self._failure = ""
         self._last_error = ""
@@ -121,6 +124,7 @@ class Progress:
         """
         deadline = time.monotonic() + timeout
         self._positions = None
+        self._full_run_at = 0.0
         while True:
             process_of(self._relay).consumers.flush_deferred()
             work = await self._work_left()
@@ -164,7 +168,12 @@ class Progress:
         if self.track_replays():
             return "replayed dead letters are not handled yet"
         self._detect_failed_replays()
+        if time.monotonic() < self._full_run_at:
+            process_of(self._relay).scheduled.run_once(always=True)
+            if not count_unpublished(self._relay):
+                return ""
         self._relay.run_once()
+        self._full_run_at = time.monotonic() + _FULL_RUN_INTERVAL_SECONDS
         unpublished = count_unpublished(self._relay)
         return f"{unpublished} events are still unpublished" if unpublished else ""
 

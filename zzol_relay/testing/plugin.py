@@ -28,7 +28,7 @@ from zzol_relay.migrations import migrate
 from zzol_relay.testing.clock import reset_clock, running_clock
 from zzol_relay.testing.own_relay import reset_relay
 from zzol_relay.testing.redis.keys import LeftoverKeys
-from zzol_relay.testing.sql import Cleaner
+from zzol_relay.testing.sql import Cleaner, SharedStatements
 
 if TYPE_CHECKING:
     from zzol_relay.loadtest import Player
@@ -46,6 +46,8 @@ __all__ = [
 ]
 
 S = TypeVar("S", bound=Server)
+
+_statements = SharedStatements()
 
 
 @contextmanager
@@ -127,6 +129,8 @@ def zzol_relay(
     """
     options = {"key_prefix": f"test-{uuid.uuid4().hex[:12]}", "redis_url": zzol_redis.url} | zzol_settings
     relay = Relay(zzol_engine, zzol_streams, settings=Settings.load({}, **options))
+    # This is the relay's own engine. The application's statements keep their usual cache.
+    process_of(relay).database.engine.update_execution_options(compiled_cache=_statements)
     process_of(relay).consumers.async_engine = functools.cache(lambda: _async_twin(zzol_engine))
     # Tests must not depend on the time of day.
     process_of(relay).declared_schedules.are_enabled = False

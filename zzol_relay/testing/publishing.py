@@ -12,9 +12,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from zzol_relay.app import Relay
+from zzol_relay.app.forks import detect_fork
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.config.parsing.times import Duration, to_timeout
-from zzol_relay.base.database.row_status import UNPUBLISHED
 from zzol_relay.base.errors import UnknownStreamError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.events.event import Event
@@ -26,6 +26,7 @@ from zzol_relay.operations.redis.diagnostics import read_entries
 from zzol_relay.outbox.recorder import RecordingListener
 from zzol_relay.testing.clock import running_clock
 from zzol_relay.testing.recorded import RecordedEvents, listening
+from zzol_relay.testing.sql import read_unpublished_count
 
 _log = get_logger("zzol_relay")
 
@@ -80,8 +81,8 @@ def _run_and_count(relay: Relay) -> int:
 
 
 def count_unpublished(relay: Relay) -> int:
-    backlog = relay.status().backlog.by_status
-    return sum(backlog.get(status, 0) for status in UNPUBLISHED)
+    detect_fork()
+    return read_unpublished_count(process_of(relay).database)
 
 
 def stream_entries(relay: Relay, stream: str) -> list[Entry]:

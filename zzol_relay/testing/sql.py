@@ -13,7 +13,7 @@ from datetime import timedelta
 from typing import Any, NamedTuple, Protocol
 from unittest import mock
 
-from sqlalchemy import Connection, Engine, event, inspect, select, table, text, update
+from sqlalchemy import Connection, Dialect, Engine, event, func, inspect, select, table, text, update
 from sqlalchemy.exc import DBAPIError, OperationalError
 from sqlalchemy.pool import PoolProxiedConnection
 
@@ -24,6 +24,7 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import error_code, is_lock_timeout
 from zzol_relay.base.database.dialect import from_now, seconds_since, unconverted, utc_now
 from zzol_relay.base.database.failed_attempts import is_retrying
+from zzol_relay.base.database.row_status import UNPUBLISHED
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.effective_settings.sql import SETTINGS_ROWS
 from zzol_relay.base.events.event import Event
@@ -36,6 +37,7 @@ _TRANSACTIONS_WITH_LOCKS = text(
     " WHERE db = DATABASE() AND id <> CONNECTION_ID() AND trx_lock_structs > 0"
 )
 _NEEDS_PRIVILEGE = 1227
+_MAX_SHARED_STATEMENTS = 2000
 _GRACE_PERIOD_SECONDS = 5
 """How long another engine's transaction gets to finish before it is killed. A test thread may still be running."""
 _LOCK_TIMEOUT_SECONDS = 50
@@ -128,6 +130,11 @@ def read_outbox(database: Queries, *, after: int) -> Sequence[Any]:
     return database.read("testing", select(*unconverted(*outbox.c)).where(outbox.c.id > after).order_by(outbox.c.id))
 
 
+def read_unpublished_count(database: Database) -> int:
+    is_unpublished = database.tables.outbox.c.status.in_(sorted(status.value for status in UNPUBLISHED))
+    return int(database.read("testing", select(func.count()).where(is_unpublished))[0][0])
+
+
 def read_handled(database: Queries, event_ids: Sequence[uuid.UUID]) -> set[tuple[str, uuid.UUID]]:
     """Return the consumer and the event ID of these events' inbox rows."""
     c = database.tables.inbox.c
@@ -203,6 +210,30 @@ def forget_stored_values(database: Database) -> None:
         database.run("testing", lambda connection: connection.execute(delete))
     finally:
         database.dispose()
+
+
+class SharedStatements(dict[Any, Any]):
+    """A ``compiled_cache`` for several engines, so that each test's relay doesn't compile the same statements again.
+
+    SQLAlchemy's keys contain the dialect, and each engine has its own. This cache compares dialects by ``attributes``.
+    """
+
+    def __init__(self, *attributes: str) -> None:
+        self._attributes = ("name", "driver", "server_version_info", "is_mariadb", *attributes)
+
+    def get(self, key: Any, default: Any = None) -> Any:
+        return super().get(self._shared(key), default)
+
+    def __setitem__(self, key: Any, compiled: Any) -> None:
+        if len(self) >= _MAX_SHARED_STATEMENTS:
+            self.clear()
+        super().__setitem__(self._shared(key), compiled)
+
+    def _shared(self, key: Any) -> tuple[Any, ...]:
+        return tuple(self._describe(part) if isinstance(part, Dialect) else part for part in key)
+
+    def _describe(self, dialect: Dialect) -> tuple[Any, ...]:
+        return tuple(getattr(dialect, name, None) for name in self._attributes)
 
 
 class Cleaner:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Any, TypeVarTuple
 
 from sqlalchemy import (
@@ -448,6 +449,10 @@ class Tables:
 
     def _index(self, table: str, name: str, *columns: str) -> Index:
         return Index(f"ix_{self.prefix}{table}_{name}", *columns)
+
+
+shared_tables = functools.lru_cache(maxsize=16)(Tables)
+"""Like ``Tables``, but reuses the result, which takes longer to build than the rest of a relay. Never modify it."""
 
 
 def key_of(channel: ColumnElement[str]) -> ColumnElement[str]:

@@ -17,7 +17,7 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Any, TypeVar
 
-from sqlalchemy import Connection, Engine, Executable, create_engine, event, select
+from sqlalchemy import Connection, Engine, Executable, create_engine, event, null, select
 from sqlalchemy.engine import URL, ExceptionContext
 from sqlalchemy.exc import DBAPIError, MissingGreenlet, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -61,7 +61,7 @@ from zzol_relay.base.database.sqlalchemy_private import (
     creator_call,
     custom_creator,
 )
-from zzol_relay.base.database.tables import Tables
+from zzol_relay.base.database.tables import shared_tables
 from zzol_relay.base.effective_settings.rules import EffectiveSettings
 from zzol_relay.base.errors import ConfigurationError, SchemaError
 from zzol_relay.base.log import get_logger
@@ -103,7 +103,7 @@ class Database:
         allow_memory: bool = False,
     ) -> None:
         check_sqlalchemy()
-        self.tables = Tables(settings.table_prefix, settings.schema)
+        self.tables = shared_tables(settings.table_prefix, settings.schema)
         self.source = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
         self._observe = observe
         self._timeout = settings.database_timeout
@@ -257,7 +257,8 @@ class Database:
         def read_no_rows(connection: Connection) -> None:
             for table in self.tables.metadata.sorted_tables:
                 try:
-                    connection.execute(select(table).limit(0))
+                    # Selecting the columns would make the driver parse a description of each.
+                    connection.execute(select(null()).select_from(table).order_by(*table.c).limit(0))
                 except DBAPIError as error:
                     # Not every role may read every table.
                     if not is_denied(error):

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import functools
-
 from sqlalchemy import Connection
 
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.tables import Tables
+from zzol_relay.base.database.tables import Tables, shared_tables
 
 _KEY = "zzol_relay.on_latest"
-_tables = functools.cache(Tables)
 
 
 def on_latest(connection: Connection) -> str:
@@ -62,4 +59,4 @@ def qualified_tables(database: Database, connection: Connection) -> Tables:
         # Ask the server, because connect arguments and listeners can override the database in the URL.
         with database.engine.connect():
             name = own.default_schema_name
-    return _tables(database.tables.prefix, name)
+    return shared_tables(database.tables.prefix, name)
