@@ -1,5 +1,5 @@
 """``python -m zzol_relay`` runs ``zzol-relay``."""
 
-from zzol_relay.cli.program import main
+from zzol_relay.cli.entry import main
 
 main()

@@ -18,7 +18,8 @@ from typer.models import ArgumentInfo
 
 from docs.generators.api_source import ROOT, find, members
 from zzol_relay.base.config.settings import _SERVER_VARIABLES, Settings
-from zzol_relay.cli.program import _SECTIONS, app
+from zzol_relay.cli.entry import SECTIONS
+from zzol_relay.cli.program import app
 from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, UnsubscribeCode
 from zzol_relay.metrics.collector import Metrics
 from zzol_relay.metrics.families import METRICS, Metric
@@ -158,7 +159,7 @@ def commands() -> str:
     flags = Counter(row[0] for row in frequent)
     shared = sorted(row for row in frequent if row[0].startswith("`--") and flags[row[0]] == 1)
     parts = [_COMMANDS.format(options=_list(_rows("", program)), shared=_list(shared))]
-    for title, names in _SECTIONS.items():
+    for title, names in SECTIONS.items():
         parts.append(f"## {title}\n")
         for name in names:
             parts += _command(name, program.commands[name], shared)

@@ -7,6 +7,7 @@ import typer.main
 
 from tests.support.cli import Answer, run_cli, run_cli_process
 from tests.support.databases import ON_ONE_DATABASE
+from zzol_relay.cli.entry import SECTIONS
 from zzol_relay.cli.program import app
 from zzol_relay.embedded import free_port
 
@@ -36,6 +37,18 @@ def test_help_has_each_command_in_one_group():
     groups = run_cli("--help").out.partition("\nSet up:\n")[2]
     assert sorted(re.findall(r"^  ([a-z-]+) ", groups, re.MULTILINE)) == sorted(typer.main.get_command(app).commands)
     assert "\nSee and solve problems:\n  status " in groups
+
+
+def test_help_has_the_summary_of_each_command():
+    listed = {name: summary for section in SECTIONS.values() for name, summary in section.items()}
+    commands = typer.main.get_command(app).commands
+    # 57 columns remain beside the names in a terminal of 80. Typer truncates a longer summary.
+    assert listed == {name: command.get_short_help_str(57) for name, command in commands.items()}
+
+
+@pytest.mark.extended
+def test_help_is_the_same_before_the_commands_are_imported():
+    assert run_cli_process("--help", COLUMNS="80").out == run_cli("--help", COLUMNS="80").out
 
 
 @pytest.mark.parametrize("group", ["", *(each.name for each in app.registered_groups)])

@@ -2,7 +2,7 @@
 
 Suggested reading order:
 
-- ``program`` defines the global options and registers the commands. The ``--config`` file is parsed in
+- ``entry`` defines the global options, and ``program`` registers the commands. The ``--config`` file is parsed in
   ``base/config/settings_file.py``.
 - ``context`` provides each command with its options and a relay.
 - Most commands live in a module of the same name; ``status`` is a short example. The exceptions are ``resume`` (in
@@ -12,9 +12,9 @@ Suggested reading order:
   (``--wait``) and ``pending_replays`` (``--pending``).
 - ``filters``, ``output``, ``logs`` and ``failures`` handle event selection, printing, logging and error reporting.
 
-Every invocation imports all command modules to collect their options, so put slow imports inside the command function.
+Every command imports all command modules to collect their options, so put slow imports inside the command function.
 """
 
-from zzol_relay.cli.program import main
+from zzol_relay.cli.entry import main
 
 __all__ = ["main"]
