@@ -324,7 +324,7 @@ def _type(module: str, annotation: ast.expr) -> str:
     text = re.sub(r"(?<![\w.'])\w+", written_out, ast.unparse(annotation))
     # The docstrings give the limits of Annotated[int, Meta(le=1024)] in words.
     text = re.sub(r"Annotated\[(\w+), Meta\(.*?\)]", r"\1", text)
-    return re.sub(r"\b(hubs|projections)\.(\w+)", without_package, text)
+    return re.sub(r"\b(app|hubs|projections)\.(\w+)", without_package, text)
 
 
 def _default(module: str, value: ast.expr) -> str:

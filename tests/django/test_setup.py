@@ -12,7 +12,7 @@ from django.core.management import call_command
 from django.core.management.base import SystemCheckError
 from django.core.signals import request_started
 from django.db import connection, connections, transaction
-from django.test.utils import _TestState
+from django.test.utils import _TestState, override_settings
 from sqlalchemy import inspect, text
 from sqlalchemy.exc import OperationalError
 
@@ -26,7 +26,7 @@ from zzol_relay import ConfigurationError, RecordingError, Settings, Stream
 from zzol_relay.base.database.migrate import pending_revisions
 from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.django import get_relay, record
-from zzol_relay.django.config import configs
+from zzol_relay.django.config import LAYER_BACKEND, configs
 from zzol_relay.django.databases import engine_of
 from zzol_relay.embedded import DatabaseServer
 from zzol_relay.operations.upgrade import upgrade
@@ -73,17 +73,32 @@ def test_spellings_of_the_setting(streams, configure):
         (FILE, [{"database": "absent"}], "aliases in DATABASES: default, other"),
         (FILE, [{"database_url": "mysql://"}], "comes from DATABASES"),
         (FILE, [{"observers": ["no.such"]}], "cannot import"),
+        (FILE, [{"observers": ["asyncio.sleep"]}], "observer.*async"),
+        (FILE, [{"redis_url": "redis://localhost?nothing=1"}], "nothing"),
         (FILE, [{}, {}], "two outboxes"),
         (FILE, [{}, {"database": "other"}], 'another "key_prefix"'),
         (FILE | {"NAME": ":memory:"}, [{}], "needs a file"),
         ({"ENGINE": "django.db.backends.dummy"}, [{}], "needs django.db.backends.mysql"),
     ],
 )
-def test_a_wrong_setting_is_reported_by_every_command(database, outboxes, says, configure):
+@pytest.mark.parametrize("is_server", [True, False], ids=["server", "command"])
+def test_a_wrong_setting_is_reported_by_every_command(database, outboxes, says, is_server, configure, monkeypatch):
+    monkeypatch.setattr("zzol_relay.django.checks.expects_relay", lambda: is_server)
     configure({"default": dict(database), "other": dict(FILE)}, *outboxes)
     (message,) = checks.run_checks(tags=["zzol_relay"])
     assert message.is_serious()
     assert re.search(says, message.msg)
+
+
+def test_every_command_reports_what_is_missing_outside_the_setting(configure, monkeypatch):
+    monkeypatch.setattr("zzol_relay.django.checks.expects_relay", lambda: False)
+    configure({"default": dict(FILE)}, {"streams": ["room"], "tracing": True})
+    with override_settings(CHANNEL_LAYERS={"default": {"BACKEND": LAYER_BACKEND, "CONFIG": {"stream": "sockets"}}}):
+        (message,) = checks.run_checks(tags=["zzol_relay"])
+    assert "add the stream 'sockets'" in message.msg
+    monkeypatch.setitem(sys.modules, "opentelemetry", None)
+    (message,) = checks.run_checks(tags=["zzol_relay"])
+    assert "otel" in message.msg
 
 
 @pytest.mark.extended

@@ -12,6 +12,7 @@ OF_A_RELAY = (
     "sqlalchemy.dialects.sqlite",
     "apscheduler",
 )
+OF_THE_CLASS = ("zzol_relay.app.relay", "zzol_relay.consumers.consumer", "redis")
 HELP = """
 sys.argv[1:] = ["--help"]
 from zzol_relay.cli import main
@@ -24,11 +25,13 @@ with contextlib.suppress(SystemExit), contextlib.redirect_stdout(None):
 @pytest.mark.parametrize(
     ("program", "unwanted"),
     [
-        ("import zzol_relay", (*OF_THE_HUB, *OF_SERVERS, *OF_A_RELAY, "typer", "rich")),
-        (HELP, (*OF_THE_HUB, *OF_SERVERS, *OF_A_RELAY, "rich", "zzol_relay.probes")),
+        ("import zzol_relay", (*OF_THE_HUB, *OF_SERVERS, *OF_A_RELAY, *OF_THE_CLASS, "typer", "rich")),
+        ("from zzol_relay import Relay", (*OF_THE_HUB, *OF_SERVERS, *OF_A_RELAY, "typer", "rich")),
+        (HELP, (*OF_THE_HUB, *OF_SERVERS, *OF_A_RELAY, *OF_THE_CLASS, "rich", "zzol_relay.cli.program")),
+        ("import zzol_relay.cli.program", (*OF_THE_HUB, *OF_SERVERS, *OF_A_RELAY, "rich", "zzol_relay.probes")),
         ("import zzol_relay; zzol_relay.Relay('sqlite:////never/opened.db')", (*OF_THE_HUB, *OF_SERVERS, "pydantic")),
     ],
-    ids=["import", "help", "relay"],
+    ids=["import", "class", "help", "commands", "relay"],
 )
 def test_what_is_not_used_is_not_loaded(program, unwanted, run_child):
     script = f"import contextlib, sys\n{program}\nprint([name for name in {unwanted} if name in sys.modules])"
@@ -93,18 +96,23 @@ FIRST_USES = """
 def test_each_first_use_finds_the_names_and_their_types(run_child):
     script = """
     def attributes():
+        assert zzol_relay.migrations.__all__
         assert zzol_relay.hub.Hub.__name__ == "Hub"
-        assert zzol_relay.projections.Timer and zzol_relay.tracing.__all__ and zzol_relay.migrations.__all__
+        assert zzol_relay.projections.Timer and zzol_relay.tracing.__all__
 
     def listing():
         assert set(zzol_relay.hub.__all__) <= set(dir(zzol_relay.hub))
         assert not hasattr(zzol_relay.hub, "__wrapped__") and "zzol_relay.hub.hub" not in sys.modules
         assert not hasattr(zzol_relay.hub, "Hubb")
+        assert set(zzol_relay.__all__) <= set(dir(zzol_relay))
+        assert not hasattr(zzol_relay, "Relayy")
 
     def star():
         names = {}
         exec("from zzol_relay.hub import *; from zzol_relay.projections import *", names)
         assert names.keys() == {"__builtins__", *zzol_relay.hub.__all__, *zzol_relay.projections.__all__}
+        exec("from zzol_relay import *", names)
+        assert names.keys() > set(zzol_relay.__all__)
 
     def hints():
         assert typing.get_type_hints(zzol_relay.Relay.hub)["limits"] == zzol_relay.hub.Limits | None
@@ -114,6 +122,7 @@ def test_each_first_use_finds_the_names_and_their_types(run_child):
 
     def unpickling():
         assert pickle.loads(b"czzol_relay.hub.limits\\nLimits\\n.") is zzol_relay.hub.Limits
+        assert pickle.loads(b"czzol_relay.operations.results\\nRetry\\n.") is zzol_relay.Retry
 
     for use in (attributes, listing, star, hints, unpickling):
         in_a_fork(use)

@@ -33,6 +33,23 @@ To add a feature:
 7. Put the tests in a folder of the same name under ``tests``, and add the package to the map in ``DESIGN.md``.
 """
 
-from zzol_relay.app.relay import Relay
+from types import ModuleType
+from typing import TYPE_CHECKING
+
+from zzol_relay.base.lazy_names import load_on_first_use
+
+if TYPE_CHECKING:
+    from zzol_relay.app.relay import Relay
 
 __all__ = ["Relay"]
+
+
+def _module_with(name: str) -> ModuleType | None:
+    if name != "Relay":
+        return None
+    import zzol_relay.app.relay as relay
+
+    return relay
+
+
+load_on_first_use(__name__, _module_with)

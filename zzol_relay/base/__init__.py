@@ -19,7 +19,7 @@ The remaining modules are:
 - ``retry_policy``: backoff, retry limits and throttling.
 - ``http_client``: the client for all outgoing HTTP requests.
 - ``interruptions``: recognizes exceptions raised by signals and time limits.
-- ``lazy_names``: defers importing ``hub`` and ``projections`` until they are first used.
+- ``lazy_names``: defers a package's imports until its names are first used.
 - ``untraced``: keeps the relay's polling out of the application's traces.
 - ``signals``: handles SIGTERM and SIGINT in long-running commands.
 - ``private_access``: rules and helpers for using other libraries' private APIs.

@@ -11,19 +11,19 @@ from collections.abc import Callable
 from types import ModuleType
 
 
-def load_on_first_use(package: str, load_names: Callable[[], ModuleType]) -> None:
-    """Make ``package`` lazily re-export everything listed in the ``__all__`` of its ``names`` submodule.
+def load_on_first_use(package: str, module_with: Callable[[str], ModuleType | None]) -> None:
+    """Make ``package`` lazily re-export names. ``module_with(name)`` returns the module that has the name, if any.
 
-    ``load_names`` must load that submodule with a real ``import`` statement, so that application bundlers can find it.
+    It must load that module with a real ``import`` statement, so that application bundlers can find it.
     """
     namespace = vars(sys.modules[package])
 
     def find(name: str) -> object:
         # Two kinds of lookup must not trigger the import: tools probe every module for attributes like __wrapped__, and
         # Python looks up "names" on the package before importing that submodule.
-        if not name.startswith("_") and name != "names":
-            names = load_names()
-            namespace.update({each: getattr(names, each) for each in names.__all__})
+        module = None if name.startswith("_") or name == "names" else module_with(name)
+        if module is not None and hasattr(module, name):
+            namespace[name] = getattr(module, name)
         if name not in namespace:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
         return namespace[name]

@@ -10,7 +10,8 @@ To read the code, begin with ``events``. Throughout this package, a ``wrapper`` 
 - Recording: ``transactions`` hooks into Django's transactions, ``declarations`` registers event types, and ``data``
   converts Django values to JSON.
 - Setup: ``relays`` manages this process's relays, and ``config`` and ``databases`` read Django's settings. ``apps`` and
-  ``models`` connect Django's signals.
+  ``models`` connect Django's signals. Every ``manage.py`` command imports these, so they import the relay, consumers
+  and the hub only on first use. ``preloading`` imports those in advance where that use must not wait.
 - Consumers: ``consumers`` declares consumers and tasks. Handlers and callbacks run inside a ``handler_transaction``
   with an ``idle_limit``. ``tasks`` is the backend for ``django.tasks``, and ``queues`` reads its setting.
 - Hub: ``asgi`` serves the hub, and authenticates clients with ``handshakes``, ``hub_users``, ``sessions`` and
@@ -23,13 +24,19 @@ To read the code, begin with ``events``. Throughout this package, a ``wrapper`` 
   ``inline_outbox`` run consumers in tests.
 """
 
-from zzol_relay.django.asgi import with_hub
+from types import ModuleType
+from typing import TYPE_CHECKING
+
+from zzol_relay.base.lazy_names import load_on_first_use
 from zzol_relay.django.blocks import block, unblock
-from zzol_relay.django.consumers import consumer, task
 from zzol_relay.django.dashboard import dashboard_urls
 from zzol_relay.django.declarations import declare
 from zzol_relay.django.events import apublish, cancel, now, position, publish, record, record_all, record_now
 from zzol_relay.django.relays import get_relay
+
+if TYPE_CHECKING:
+    from zzol_relay.django.asgi import with_hub
+    from zzol_relay.django.consumers import consumer, task
 
 __all__ = [
     "apublish",
@@ -49,3 +56,18 @@ __all__ = [
     "unblock",
     "with_hub",
 ]
+
+
+def _module_with(name: str) -> ModuleType | None:
+    if name == "with_hub":
+        import zzol_relay.django.asgi as asgi
+
+        return asgi
+    if name in ("consumer", "task"):
+        import zzol_relay.django.consumers as consumers
+
+        return consumers
+    return None
+
+
+load_on_first_use(__name__, _module_with)

@@ -16,6 +16,7 @@ from zzol_relay.django.config import SETTING, configs, store_database_names
 from zzol_relay.django.declarations import declare_queues
 from zzol_relay.django.live_server import is_starting_live_server
 from zzol_relay.django.logins import watch_logins
+from zzol_relay.django.preloading import expects_relay, preload
 from zzol_relay.django.queues import our_backends
 from zzol_relay.django.relays import reset_relays, running_relay
 from zzol_relay.django.tables import create_tables
@@ -27,6 +28,8 @@ class RelayConfig(AppConfig):
     verbose_name = "zzol_relay"
 
     def ready(self) -> None:
+        if expects_relay():
+            preload()
         store_database_names()
         track_connections()
         checks.register(check_relay, "zzol_relay")
@@ -37,6 +40,8 @@ class RelayConfig(AppConfig):
         signals.setting_changed.connect(self._follow_setting, weak=False, dispatch_uid="zzol_relay")
         if hasattr(os, "register_at_fork"):
             os.register_at_fork(before=_close_sqlite_for_live_server)
+            # Otherwise, each child would repeat the imports. RQ, for example, forks for every job.
+            os.register_at_fork(before=preload)
         if apps.is_installed("django.contrib.auth"):
             watch_logins()
         declare_queues()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime
+from typing import TYPE_CHECKING
 
 from django.conf import settings
 from django.utils import timezone
@@ -14,7 +15,9 @@ from zzol_relay.django.config import alias_of
 from zzol_relay.django.relays import get_relay, running_relay
 from zzol_relay.django.transactions import after_commit, atomic_connection, join_transaction
 from zzol_relay.hub.blocks.change import LIFTED, User, checked_end, checked_key
-from zzol_relay.hub.blocks.copier import BlockCopier
+
+if TYPE_CHECKING:
+    from zzol_relay.hub.blocks.copier import BlockCopier
 
 
 def block(user: User, channel: str | None = None, *, until: Moment | None = None, using: str | None = None) -> None:

@@ -17,7 +17,8 @@ from zzol_relay.base.errors import ConfigurationError, UnknownStreamError
 from zzol_relay.base.requirements.server_requirements import Caution, Check, NotChecked
 from zzol_relay.django.config import SETTING, configs
 from zzol_relay.django.databases import engine_of
-from zzol_relay.django.relays import get_relay
+from zzol_relay.django.preloading import expects_relay
+from zzol_relay.django.relays import get_relay, validate
 
 _SERVERS = ("database", "redis")
 """Names of the checks that fail when a server is unreachable."""
@@ -45,6 +46,10 @@ def check_relay(app_configs: Sequence[AppConfig] | None = None, **options: Any) 
     if app_configs is not None and all(each.label != "zzol_relay" for each in app_configs):
         return []
     try:
+        if _servers.get() == "not asked" and not expects_relay():
+            for config in configs().values():
+                validate(config)
+            return []
         relays = {alias: get_relay(alias) for alias in configs()}
         if _servers.get() == "not asked":
             return []

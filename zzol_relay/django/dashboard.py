@@ -19,7 +19,6 @@ from django.db import transaction
 from django.http import HttpRequest, HttpResponse
 from django.urls import NoReverseMatch, include, re_path, reverse
 
-from zzol_relay.app import Relay
 from zzol_relay.base.background.callables import refuse_async
 from zzol_relay.base.background.event_loop import has_greenlets_for_threads
 from zzol_relay.base.errors import ConfigurationError
@@ -27,6 +26,8 @@ from zzol_relay.django.relays import get_relay
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message, Scope
+
+    from zzol_relay.app import Relay
 
 
 Role = Literal["admin", "readonly"]

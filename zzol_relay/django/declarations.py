@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.utils.module_loading import autodiscover_modules
 
 from zzol_relay.base.errors import UnknownStreamError
-from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.django.config import configs
-from zzol_relay.django.consumers import declared, task
 from zzol_relay.django.queues import queues
 from zzol_relay.django.relays import event_types, update_declarations
+
+if TYPE_CHECKING:
+    from zzol_relay.consumers.consumer import Consumer
 
 _declared_queues: list[str] = []
 
@@ -35,6 +36,10 @@ def declare(stream: str, /, **types: Any) -> None:
 
 def declare_queues() -> None:
     """Declare a task for each of our queues in ``TASKS``, in place of those that an earlier setting had."""
+    if not _declared_queues and not any(queues()):
+        return
+    from zzol_relay.django.consumers import declared, task
+
     while _declared_queues:
         declared.pop(_declared_queues.pop(), None)
     for queue in queues():
@@ -48,6 +53,8 @@ def declare_queues() -> None:
 
 def load_consumers() -> Mapping[str, tuple[str, Consumer]]:
     """Return each consumer, task and queue with its database alias, after importing each app's ``consumers.py``."""
+    from zzol_relay.django.consumers import declared
+
     autodiscover_modules("consumers")
     declare_queues()
     return declared

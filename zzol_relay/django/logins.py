@@ -20,8 +20,6 @@ from zzol_relay.django.config import configs
 from zzol_relay.django.private import in_tests
 from zzol_relay.django.relays import get_relay
 from zzol_relay.django.transactions import after_commit
-from zzol_relay.hub.redis.announcements import Disconnect
-from zzol_relay.hub.redis.directory import HubDirectory
 from zzol_relay.hub.wire.codes import CloseCode
 
 _log = get_logger("zzol_relay.hub")
@@ -171,6 +169,9 @@ def _notify_hubs(alias: str, users: list[str]) -> None:
 
     Otherwise, a bulk delete during a Redis outage would wait for ``redis_timeout`` once per user.
     """
+    from zzol_relay.hub.redis.announcements import Disconnect
+    from zzol_relay.hub.redis.directory import HubDirectory
+
     relay = get_relay(alias)
     if relay.circuit == "closed":
         hubs = HubDirectory(relay.settings, process_of(relay).redis)

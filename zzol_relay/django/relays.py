@@ -16,22 +16,24 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db import connections
 
-# Relays are often created during a request. Import their components now, so that the request isn't delayed.
-import zzol_relay.app.process  # noqa: F401
-from zzol_relay.app import Relay
+from zzol_relay import app
 from zzol_relay.app.forks import detect_fork
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.background.executors import is_application_running
+from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.private_access import call_before_exit
+from zzol_relay.base.reporting.observers import Observers
 from zzol_relay.django.config import LAYER_BACKEND, Config, alias_of, configs, forget_configs, layer_streams
 from zzol_relay.django.databases import engine_of, is_real_database_in_tests, is_test_in_memory
 from zzol_relay.django.live_server import live_server_id
 from zzol_relay.django.private import in_tests
+from zzol_relay.tracing import traced
 from zzol_relay.typed.declarations import EventTypes
 
 if TYPE_CHECKING:
+    from zzol_relay.app import Relay
     from zzol_relay.testing.redis.keys import LeftoverKeys
 
 _log = get_logger("zzol_relay")
@@ -61,7 +63,7 @@ _is_exiting = False
 _has_warned_of_exit = False
 
 
-def get_relay(using: str | None = None) -> Relay:
+def get_relay(using: str | None = None) -> app.Relay:
     """Return this process's relay for the ``using`` database, which defaults to the first one in ``ZZOL_RELAY``.
 
     This doesn't start the relay. Raises ``ConfigurationError`` if the setting is invalid.
@@ -152,7 +154,7 @@ def _make(config: Config, worker: bool | None) -> _CachedRelay:
     alias = config.database
     if alias in _relays:
         _relays.pop(alias).relay.stop()
-    relay = Relay(
+    relay = app.Relay(
         engine_of(alias),
         config.streams.values(),
         settings=config.settings,
@@ -179,6 +181,22 @@ def _make(config: Config, worker: bool | None) -> _CachedRelay:
     has_test_database = in_tests() and not is_real_database_in_tests(alias)
     cached = _relays[alias] = _CachedRelay(relay, config, connections.settings[alias]["NAME"], has_test_database)
     return cached
+
+
+def validate(config: Config) -> None:
+    """Raise the errors that creating the relay would. To save most imports, this builds only the parts that refuse."""
+    from zzol_relay.base.redis.connections.cluster import Servers
+
+    if config.recurring:
+        # Only a relay's recorder can validate the events.
+        get_relay(config.database)
+        return
+    Database(engine_of(config.database), config.settings, allow_memory=True)
+    Servers(config.settings.redis_url, timeout=config.settings.redis_timeout)
+    Observers(config.observers)
+    if config.settings.tracing:
+        traced(lambda event: event)
+    layer_streams()
 
 
 def _refuse_missing_consumers(alias: str, relay: Relay) -> None:

@@ -75,7 +75,7 @@ __all__ = [
 ]
 
 
-def _names() -> ModuleType:
+def _names(name: str) -> ModuleType:
     import zzol_relay.hub.names as names
 
     return names

@@ -70,7 +70,7 @@ if TYPE_CHECKING:
 __all__ = ["Change", "Projection", "Timer"]
 
 
-def _names() -> ModuleType:
+def _names(name: str) -> ModuleType:
     import zzol_relay.projections.names as names
 
     return names

@@ -14,9 +14,6 @@ import zlib
 from collections.abc import Sequence
 from typing import TypeVar
 
-from redis.crc import REDIS_CLUSTER_HASH_SLOTS as SLOTS
-from redis.crc import key_slot
-
 T = TypeVar("T")
 
 AUTO_NAMED_SUFFIX = "-auto"
@@ -62,6 +59,10 @@ def _hash_tag(stream: str, shard: int) -> str:
     tag = f"{stream}:{shard}"
     if shard == 0:
         return tag
+    # ``import zzol_relay`` loads this module, and redis-py is slow to import.
+    from redis.crc import REDIS_CLUSTER_HASH_SLOTS as SLOTS
+    from redis.crc import key_slot
+
     # Reverse the bits of the shard index and read them as a binary fraction: 1/2, 1/4, 3/4, 1/8, 5/8, ...
     position = int(f"{shard:b}"[::-1], 2) / (1 << shard.bit_length())
     wanted = key_slot(f"{stream}:0".encode()) + round(position * SLOTS)
