@@ -16,7 +16,7 @@ import concurrent.futures.thread  # noqa: F401
 from types import ModuleType
 from typing import TYPE_CHECKING
 
-from zzol_relay import projections as projections
+from zzol_relay import projections as _projections  # noqa: F401 - makes it an attribute of this package
 from zzol_relay import telemetry as telemetry
 from zzol_relay import tracing as tracing
 from zzol_relay.base.config.settings import Settings, Stream
@@ -57,6 +57,7 @@ from zzol_relay.base.retry_policy import RetryLater
 from zzol_relay.base.telemetry import Observer, TelemetryEvent
 from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
 from zzol_relay.consumers.state_machine import StateMachine
+from zzol_relay.consumers.transactions import guarded_session as _guarded_session  # noqa: F401 - like _sessions below
 from zzol_relay.dead_letters.filters import DeadLetterFilter, ErrorGroup
 from zzol_relay.hub.position import Position
 from zzol_relay.outbox import sessions as _sessions  # noqa: F401 - adds listeners, which cannot wait for a Relay
