@@ -6,7 +6,7 @@ import sys
 
 _SERVERS = ("django.core.wsgi", "django.core.asgi")
 _SERVER_PROGRAMS = ("daphne.cli", "granian", "gunicorn", "hypercorn", "mod_wsgi", "uvicorn", "uwsgi", "waitress")
-"""These identify a server whose ``asgi.py`` or ``wsgi.py`` calls ``django.setup()`` before its other imports."""
+"""These identify a server whose application module calls ``django.setup()`` before its other imports."""
 _WORKERS = ("celery.apps.worker", "dramatiq.cli")
 _TEST_RUNNERS = ("django.test.runner", "pytest")
 """A test may patch ``datetime`` or ``redis``, and a module that it imports meanwhile would keep the replacements."""
