@@ -22,7 +22,6 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from zzol_relay.base.database.connections.errors import is_denied, is_missing_table, is_retryable
-from zzol_relay.base.database.failed_attempts import Success
 from zzol_relay.base.errors import GiveUp, InvalidEventError, PausedError, RejectedError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting.history_counts import UNFINISHED, cause_of
@@ -32,7 +31,14 @@ from zzol_relay.base.telemetry import ConsumerDeadLettered, ConsumerHandled
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.failures.failure_recorder import FailureRecorder
 from zzol_relay.consumers.failures.give_up import CallbackFailure, GiveUpCall
-from zzol_relay.consumers.failures.refunds import REFUND_FAILED, UnclearRefundError, refusal, with_suffix
+from zzol_relay.consumers.failures.refunds import (
+    REFUND_FAILED,
+    Plan,
+    UnclearRefundError,
+    plan_replay,
+    refusal,
+    with_suffix,
+)
 from zzol_relay.consumers.failures.replay_queue import ReplayQueue
 from zzol_relay.consumers.failures.transient_errors import is_unavailable, may_be_free
 from zzol_relay.consumers.handler_calls import OutOfOrderError, PartlyCommittedError
@@ -282,16 +288,15 @@ class FailurePolicy:
         history = await self.recorder.history(dead)
         if history.give_up_error is None:
             return None
-        if history.success is Success.NONE:
-            return history.give_up_error
-        # A replay by release 2.1 made the call, and replaced the dead letter's error. These words show that none did.
-        if history.success is Success.UNKNOWN and REFUND_FAILED in await self.recorder.error_of(dead):
-            return history.give_up_error
-        raise UnclearRefundError(history.give_up_error)
+        if plan_replay(history, await self.recorder.error_of(dead)) is Plan.NOTHING:
+            raise UnclearRefundError(history.give_up_error)
+        return history.give_up_error
 
     async def give_up_replay(self, dead: Replay, error: GiveUp) -> str | None:
         """Store the decision to refund a replayed event, and return its error. Return None if it gets no refund."""
-        if not self._consumer.refunds_calls or (await self.recorder.history(dead)).success is not Success.NONE:
+        if not self._consumer.refunds_calls:
+            return None
+        if plan_replay(await self.recorder.history(dead), "") not in (Plan.CALL_OR_REFUND, Plan.REFUND):
             return None
         text = await self._record_failed_replay(dead, error)
         history = await self.recorder.begin_giving_up(entry_from_dead_letter(dead), text)
