@@ -84,6 +84,9 @@ class ReportedHealth(msgspec.Struct, frozen=True):
 class DeclaredConsumer(msgspec.Struct, frozen=True):
     stream: str = ""
     on_dead_letter: str = ""
+    kind: str = ""
+    """``consumer``, ``task`` or ``webhook``."""
+    refunds_calls: bool = False
 
 
 class Declared(msgspec.Struct, frozen=True):
