@@ -115,7 +115,7 @@ def test_a_number_from_the_list_of_the_outbox_gets_a_warning_before_the_question
     assert unconfirmed.code == 2
     assert "To select the outbox dead letter in row 1, give its event ID" in unconfirmed.err
     operator.run("discard", "--all", "--outbox", "--yes")
-    assert operator.run("discard", "1", "--yes").err == ""
+    assert "row numbers select" not in operator.run("discard", "1", "--yes").err
 
 
 @pytest.mark.extended

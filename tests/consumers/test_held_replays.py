@@ -77,7 +77,8 @@ def test_on_sqlite(start_consumer, sqlite_engine, redis_client):
     relay = start_consumer(fail_live, on=sqlite_engine, max_attempts=1)
     first, second, third = (each.id for each in letters_of(relay, 3))
     assert replay(relay, sqlite_engine, [first, third]) == ["succeeded", f"held behind dead letter {second}"]
-    assert relay.consumer_dead_letters.store.older([third], except_for=()) == (1, [second])
+    store = relay.consumer_dead_letters.store
+    assert store.older(store.selected([third])) == ([third], [second])
     assert effects.of("A") == [1]
 
 
@@ -116,7 +117,8 @@ def test_a_letter_that_a_republish_has_applied_holds_up_nothing(start_consumer, 
     first, second = letters_of(relay, 2)
     add_entry(redis_client, "A", 1, sequence=1, id=str(first.event_id), replay="1")
     effects.wait_for(1)
-    assert relay.consumer_dead_letters.store.older([second.id], except_for=()) == (0, [])
+    store = relay.consumer_dead_letters.store
+    assert store.older(store.selected([second.id])) == ([], [])
     assert replay(relay, engine, [second.id]) == ["succeeded"]
 
 

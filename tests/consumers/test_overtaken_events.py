@@ -59,7 +59,7 @@ def test_an_overtaken_letter_stays_until_it_is_replayed_out_of_order(start_consu
     send(redis_client, 1, **FAILS)
     send(redis_client, 2)
     send(redis_client, 1, "B", **FAILS)
-    assert relay.consumer_dead_letters.store.count_overtaken(ALL) == 1
+    assert len(relay.consumer_dead_letters.store.overtaken(ALL)) == 1
     replay(relay, engine)
     assert (effects.all(), statuses(engine)) == ([("A", 2), ("B", 1)], ["DEAD_LETTER", "DONE"])
     assert [(each.last_error, each.overtaken) for each in relay.consumer_dead_letters.list()] == [

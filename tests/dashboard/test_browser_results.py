@@ -192,6 +192,6 @@ def test_searches_take_a_pasted_key_and_say_what_they_cannot_use(engine, produce
     for text, found in ((" 2999", "orders:2999"), ("00000000-0000", "a whole event ID")):
         page.get_by_label("Event ID").fill(text)
         page.keyboard.press("Enter")
-        page.wait_for_url(f"**{text.strip()}")
+        page.wait_for_url(f"**{text.strip()}&actor=")
         expect(page.locator(".box")).to_contain_text(found)
     on_call.fits()

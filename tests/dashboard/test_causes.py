@@ -59,7 +59,7 @@ def test_the_largest_cause_comes_first_and_is_moved_alone(engine, admin, path, a
     assert f"1 {same}" in words(preview)
     assert "KeyError" not in preview.text
     assert "HTTPError at a.py:1" in words(preview)
-    assert ("database changes apply only once" in preview.text) == (path == LIST)
+    assert ("A replay runs the handler" in preview.text) == (path == LIST)
     confirm(admin, path, preview)
     retried = "SELECT id FROM zzol_relay_failure WHERE next_at < last_at + INTERVAL 60 SECOND ORDER BY id"
     assert column(engine, REPLAYED if path == LIST else retried) == ids
@@ -72,7 +72,7 @@ def test_a_preview_says_whose_errors_it_lists(engine, admin, monkeypatch):
     preview = words(admin.query(f"{LIST}/preview", {"do": "discard-matching"}))
     assert "Discard 3 consumer dead letters?" in preview
     assert "1 No message 1 <b> These errors cover only the first 2 events." in preview
-    assert " 1 third Each" in words(admin.query(f"{LIST}/preview", {"do": "discard-selected", "id": "3"}))
+    assert " 1 third A discard" in words(admin.query(f"{LIST}/preview", {"do": "discard-selected", "id": "3"}))
 
 
 def test_an_invalid_cause_is_refused(admin):

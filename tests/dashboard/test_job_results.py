@@ -188,7 +188,7 @@ def test_the_audit_log_and_the_job_outlive_the_letter(producer, engine, admin):
     assert re.search(r"bob ?discard ?paid in orders:o7 for billing \(KeyError\) ?discarded", actions)
     (job,) = column(engine, "SELECT id FROM zzol_relay_job")
     page = admin.get(f"/jobs/{job}")
-    assert re.search("paid ?billing ?orders:o7 ?discarded ?KeyError", words(page))
+    assert re.search("paid ?billing ?orders:o7 ?discarded ?Original cause: KeyError", words(page))
     assert "secret" not in page.text
 
 

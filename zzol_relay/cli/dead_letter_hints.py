@@ -6,21 +6,22 @@ import sys
 import uuid
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import Any
 
 import typer
 from sqlalchemy.exc import SQLAlchemyError
 
 from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
-from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.output import print_note
 from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
 from zzol_relay.dead_letters.filters import DeadLetterFilter
+from zzol_relay.dead_letters.job import Action
 from zzol_relay.dead_letters.sql.consumer_list import ConsumerDeadLetterStore
 from zzol_relay.dead_letters.sql.failure_list import MAX_REPLAYS
 from zzol_relay.dead_letters.sql.outbox_list import OutboxDeadLetterStore
-from zzol_relay.operations.compared_settings import consumers_that_apply_replays
+from zzol_relay.operations.advice import Advisor, Outlook, Which
 
 _MAX_LISTED = 20
 
@@ -73,43 +74,45 @@ def _store_of_consumers(relay: Relay) -> ConsumerDeadLetterStore:
     return ConsumerDeadLetterStore(process_of(relay).database, relay.settings)
 
 
-def report_overtaken(relay: Relay, which: Sequence[int] | DeadLetterFilter, *, out_of_order: bool) -> None:
-    """Say how many of the selected consumer dead letters could overwrite newer data."""
-    store = ConsumerDeadLetterStore(process_of(relay).database, relay.settings)
-    if not (number := store.count_overtaken(which)):
+def advisor_of(relay: Relay) -> Advisor:
+    return Advisor(process_of(relay).database, relay.settings)
+
+
+def explain_action(relay: Relay, store: Any, action: Action, which: Which) -> Outlook:
+    """Say what an action will run, in the words of the dashboard's confirmation."""
+    outlook = advisor_of(relay).outlook(store, action, which)
+    for note in outlook.notes:
+        print_note(note)
+    return outlook
+
+
+def report_overtaken(outlook: Outlook, *, of_consumers: bool, out_of_order: bool) -> None:
+    """Say how many of the selected dead letters could overwrite newer data."""
+    if not outlook.overtaken:
         return
-    if out_of_order:
-        result = "They can overwrite newer data."
+    if not of_consumers:
+        result = "They are published, but a consumer that has moved on keeps them as its own dead letters."
+    elif out_of_order:
+        result = "They can overwrite newer data. The other events keep their order."
     else:
-        result = (
-            'Unless their consumer has on_replay="apply", they stay in the queue. To apply them, add --out-of-order.'
-        )
-    print_note(f"dead letters that a later event of their channel has overtaken: {number:,}. {result}")
+        result = "They stay in the queue. To apply them, add --out-of-order."
+    print_note(f"dead letters that a later event of their channel has overtaken: {len(outlook.overtaken):,}. {result}")
 
 
-def offer_older(
-    relay: Relay, which: Sequence[int] | DeadLetterFilter, *, with_older: bool, yes: bool, out_of_order: bool
-) -> list[int]:
-    """Say how many of the selected consumer dead letters are behind older ones, and offer to replay those too.
-
-    Return the IDs of both if the operator wants that, and otherwise none.
-    """
-    store = _store_of_consumers(relay)
-    instances = InstanceStore(process_of(relay).database).all()
-    running = (each.heartbeat for each in instances if not each.is_silent(relay.settings.heartbeat_interval))
-    applying = consumers_that_apply_replays(running)
-    older = store.older(which, except_for=applying)
-    if not older.held:
-        return []
-    letters = quantity(len(older.ids), "older dead letter")
+def offer_older(outlook: Outlook, *, with_older: bool, yes: bool) -> bool:
+    """Say how many of the selected dead letters are behind older ones, and return whether to replay those too."""
+    if not outlook.held:
+        return False
+    letters = quantity(len(outlook.older), "older dead letter")
     if with_older:
         print_note(f"this also replays {letters} of the same channels.")
     else:
-        result = "They will overtake those" if out_of_order else "They stay in the queue"
         print_note(
-            f"dead letters that are behind older ones of their channels: {older.held:,}."
-            f" {result}, unless you add --with-older to replay {letters} too."
+            f"dead letters that are behind older ones of their channels: {len(outlook.held):,}."
+            f" They stay in the queue, unless you add --with-older to replay {letters} too."
         )
-        if yes or not sys.stdin.isatty() or not typer.confirm(f"Replay {letters} too?"):
-            return []
-    return store.with_older(which, except_for=applying)
+    for line in outlook.older_messages[:_MAX_LISTED]:
+        print_note(f"the error of {quantity(line.messages.total(), 'older dead letter')}: {line.text!r}")
+    for note in outlook.older_notes:
+        print_note(note)
+    return with_older or (not yes and sys.stdin.isatty() and typer.confirm(f"Replay {letters} too?"))

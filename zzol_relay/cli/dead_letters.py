@@ -6,6 +6,7 @@ import dataclasses
 import enum
 import sys
 import uuid
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Annotated, Any
 
@@ -19,6 +20,8 @@ from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.dead_letter_hints import (
+    advisor_of,
+    explain_action,
     offer_older,
     report_exhausted,
     report_overtaken,
@@ -52,13 +55,16 @@ from zzol_relay.cli.output import (
     print_table,
     record_fields,
 )
-from zzol_relay.cli.pending_replays import Pending, WithoutPending, discard_pending, suggest_pending
+from zzol_relay.cli.pending_replays import Pending, WithoutPending, discard_pending, stop_pending, suggest_pending
 from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
+from zzol_relay.dead_letters.audit_log import read_log
 from zzol_relay.dead_letters.filters import DeadLetterFilter
 from zzol_relay.dead_letters.job import Action, Job, describe_letters
 from zzol_relay.dead_letters.sql.failure_list import freeze
 from zzol_relay.dead_letters.sql.resolved_list import LettersByStatus
+from zzol_relay.operations.advice import Attempts, Which
 from zzol_relay.operations.filter_words import describe_filter
+from zzol_relay.operations.find import unquote_id
 from zzol_relay.operations.formatting import format_time, parse_time
 from zzol_relay.outbox.records import OutboxRecord
 
@@ -75,12 +81,13 @@ app = typer.Typer(
 
 def _parse_id(text: str) -> uuid.UUID | int:
     try:
-        return int(text) if text.isdecimal() and len(text) < 20 else uuid.UUID(text)
+        return int(text) if text.isdecimal() and len(text) < 20 else uuid.UUID(unquote_id(text))
     except ValueError:
         raise typer.BadParameter(f"{text!r} is neither an event id nor a number") from None
 
 
 class _Resolution(enum.StrEnum):
+    QUEUED = "queued"
     REPLAYED = "replayed"
     DISCARDED = "discarded"
     COMPENSATED = "compensated"
@@ -89,6 +96,7 @@ class _Resolution(enum.StrEnum):
 
 _STATUSES = {
     None: ("DEAD_LETTER",),
+    _Resolution.QUEUED: ("PENDING",),
     _Resolution.REPLAYED: ("PENDING", "DONE"),
     _Resolution.DISCARDED: ("DISCARDED",),
     _Resolution.COMPENSATED: ("COMPENSATED",),
@@ -99,7 +107,7 @@ OutOfOrder = Annotated[
     bool,
     typer.Option(
         "--out-of-order",
-        help="Apply consumer dead letters even after later events of their channels, which can overwrite newer data."
+        help="Apply the consumer dead letters that later events have overtaken, which can overwrite newer data."
         " Not available for discard.",
     ),
 ]
@@ -107,15 +115,14 @@ WithOlder = Annotated[
     bool,
     typer.Option(
         "--with-older",
-        help="Also replay the older consumer dead letters that would hold back the selected ones."
-        " Not available for discard.",
+        help="Also replay the older dead letters that would hold back the selected ones. Not available for discard.",
     ),
 ]
 WithStatus = Annotated[
     _Resolution | None,
     typer.Option(
         metavar="STATUS",
-        help="Select consumer dead letters by status: 'replayed', 'discarded', 'compensated' or 'all'."
+        help="Select consumer dead letters by status: 'queued', 'replayed', 'discarded', 'compensated' or 'all'."
         " Default: only the open ones.",
     ),
 ]
@@ -186,6 +193,7 @@ def list_(
             print(sum(letters.count(row_filter) for letters in lists))
             return
         found = [letter for letters in lists for letter in letters.list(row_filter, limit=limit + 1, after=after)]
+        attempts = advisor_of(relay).attempts([each for each in found if isinstance(each, ConsumerDeadLetter)])
     if len(found) > limit:
         _suggest_next_page(found, limit, kinds)
         del found[limit:]
@@ -193,7 +201,7 @@ def list_(
         print_json([_fields(letter, payload) for letter in found])
         return
     columns = ["No", "Event id", "Type", "Channel", "Sequence", "Attempts", "Since", "Error"]
-    rows = [_row(letter, kinds) for letter in found]
+    rows = [_row(letter, kinds, attempts) for letter in found]
     if looks_back:
         columns += ["Status", "First failed"]
         rows = [(*row, each.status, format_time(each.created_at)) for row, each in zip(rows, found, strict=True)]
@@ -240,9 +248,14 @@ def show(
     kinds = Kinds.of(outbox=outbox, consumers=False, consumer=consumer, ids=[id])
     with open_relay(options_of(context)) as relay:
         [(letters, [id])] = kinds.resolve(relay, [id])
-        fields = _fields(letters.show(id), payload)
+        letter = letters.show(id)
+        fields = _fields(letter, payload)
         if letters is relay.dead_letters:
             fields["waiting_behind"] = relay.events.waiting_behind(id)
+        elif not json:
+            advice = advisor_of(relay).advise(letter)
+            for note in (advice.next_step, *advice.notes):
+                print_note(note)
     if json:
         print_json(fields)
     else:
@@ -295,15 +308,16 @@ def move(
     action: Action = "replay" if context.info_name == "replay" else "discard"
     if wait is not None and action == "discard":
         raise typer.BadParameter("a discard has no result to wait for; leave out --wait")
-    if (out_of_order or with_older) and (action == "discard" or outbox):
-        option = "--out-of-order" if out_of_order else "--with-older"
-        raise typer.BadParameter(f"{option} applies only to a replay of consumer dead letters")
+    if out_of_order and (action == "discard" or outbox):
+        raise typer.BadParameter("--out-of-order applies only to a replay of consumer dead letters")
+    if with_older and action == "discard":
+        raise typer.BadParameter("--with-older applies only to a replay")
     if pending and (outbox or (every and not consumers and consumer is None)):
         raise typer.BadParameter(
             "--pending needs --consumers, --consumer or ids. It doesn't apply to replayed outbox events,"
             " which may already be in Redis; if one keeps failing, use 'zzol-relay retries discard'"
         )
-    consumers = consumers or pending or ((out_of_order or with_older) and not every)
+    consumers = consumers or pending or (out_of_order and not every)
     kinds = Kinds.of(outbox=outbox, consumers=consumers, consumer=consumer, ids=ids)
     with open_relay(options_of(context)) as relay:
         chosen = kinds.resolve(relay, ids, Status.PENDING if pending else Status.DEAD_LETTER)
@@ -313,29 +327,74 @@ def move(
             return
         if every and kinds.are_both:
             _refuse_both_kinds(relay, action, row_filter)
-        seen_at = relay.consumer_dead_letters.store.now()
-        widened: list[int] = []
-        if action == "replay" and (numbers or (every and kinds.consumers)):
-            which = numbers or row_filter
-            report_overtaken(relay, which, out_of_order=out_of_order)
-            widened = offer_older(relay, which, with_older=with_older, yes=yes, out_of_order=out_of_order)
-        if every and widened:
-            confirm(_question(action, len(widened), f"{name_filter(row_filter)}, including the older ones"), yes)
-            letters = relay.consumer_dead_letters
-            jobs = [act(letters, action, widened, expected=len(widened), seen_at=seen_at, out_of_order=out_of_order)]
-        elif every:
+        if every:
             suggest_other_consumers(relay, consumer)
-            jobs = [_move_matching(kinds.lists(relay)[0], action, row_filter, yes=yes, out_of_order=out_of_order)]
         else:
             warn_of_outbox_numbers(relay, [id for id in ids if isinstance(id, int)])
-            if widened:
-                chosen = [(each, widened if each is relay.consumer_dead_letters else some) for each, some in chosen]
-            jobs = _move_selected(chosen, action, yes=yes, out_of_order=out_of_order)
+        seen_at = relay.consumer_dead_letters.store.now()
+        selections = [(kinds.lists(relay)[0], row_filter)] if every else chosen
+        options = {"yes": yes, "with_older": with_older, "out_of_order": out_of_order}
+        plans = [_plan(relay, letters, action, which, **options) for letters, which in selections]
+        if not every:
+            jobs = _move_selected(plans, action, yes=yes)
+        elif isinstance(plans[0].which, DeadLetterFilter):
+            jobs = [_move_matching(plans[0], action, row_filter, yes=yes)]
+        else:
+            total = len(plans[0].which)
+            confirm(_question(action, total, f"{name_filter(row_filter)}, including the older ones"), yes)
+            jobs = [plans[0].run(action, expected=total, seen_at=seen_at)]
         moved = report(relay, jobs, wait)
         if action == "discard" and not moved and (numbers or (every and kinds.consumers)):
             suggest_pending(relay, numbers, row_filter)
     if not moved:
         raise typer.Exit(Exit.FAILED)
+
+
+@app.command()
+def stop(
+    context: typer.Context,
+    ids: Annotated[
+        list[Any] | None, typer.Argument(metavar="ID", parser=_parse_id, show_default=False, help=_ID)
+    ] = None,
+    every: Annotated[bool, typer.Option("--all", help="Select all queued replays that match the filters.")] = False,
+    consumer: OfConsumer = None,
+    channel: OfChannel = None,
+    type: OfType = None,
+    error: WithError = None,
+) -> None:
+    """Stop replays that are waiting for their consumer. They become dead letters again."""
+    refuse_empty_consumer(consumer)
+    row_filter = DeadLetterFilter(consumer=consumer, channel=channel, type=type, error=error)
+    if every == bool(ids) or (ids and row_filter.given().keys() - {"consumer"}):
+        raise typer.BadParameter("give either ids, or --all with any filters")
+    kinds = Kinds.of(outbox=False, consumers=True, consumer=consumer, ids=ids or ())
+    with open_relay(options_of(context)) as relay:
+        numbers = [id for _, some in kinds.resolve(relay, ids or (), Status.PENDING) for id in some]
+        stop_pending(relay, numbers or row_filter)
+
+
+@dataclasses.dataclass(slots=True)
+class _Plan:
+    """An action on one list, as it was explained to the operator."""
+
+    letters: Any
+    which: Which
+    out_of_order: Sequence[int] = ()
+    detail: dict[str, Any] = dataclasses.field(default_factory=dict)
+
+    def run(self, action: Action, **request: Any) -> Job:
+        return act(self.letters, action, self.which, out_of_order=self.out_of_order, detail=self.detail, **request)
+
+
+def _plan(
+    relay: Relay, letters: Any, action: Action, which: Which, *, yes: bool, with_older: bool, out_of_order: bool
+) -> _Plan:
+    outlook = explain_action(relay, letters.store, action, which)
+    report_overtaken(outlook, of_consumers=letters is relay.consumer_dead_letters, out_of_order=out_of_order)
+    plan = _Plan(letters, which, outlook.overtaken if out_of_order else ())
+    if offer_older(outlook, with_older=with_older, yes=yes):
+        plan.which, plan.detail = advisor_of(relay).add_older(letters.store, which, None)
+    return plan
 
 
 def _refuse_both_kinds(relay: Relay, action: Action, row_filter: DeadLetterFilter) -> None:
@@ -344,7 +403,8 @@ def _refuse_both_kinds(relay: Relay, action: Action, row_filter: DeadLetterFilte
     raise typer.BadParameter(f"say which dead letters to {action}: add --outbox, --consumer NAME or --consumers")
 
 
-def _move_matching(letters: Any, action: Action, row_filter: DeadLetterFilter, *, yes: bool, out_of_order: bool) -> Job:
+def _move_matching(plan: _Plan, action: Action, row_filter: DeadLetterFilter, *, yes: bool) -> Job:
+    letters = plan.letters
     scope = name_filter(row_filter)
     if not yes:
         # Exclude events that fail or become old enough while the prompt is open: nobody has confirmed those.
@@ -355,19 +415,17 @@ def _move_matching(letters: Any, action: Action, row_filter: DeadLetterFilter, *
     if total:
         confirm(_question(action, total, scope), yes)
     expected = None if yes else total - len(exhausted)
-    return act(letters, action, row_filter, expected=expected, estimate=total, out_of_order=out_of_order)
+    plan.which = row_filter
+    return plan.run(action, expected=expected, estimate=total)
 
 
-def _move_selected(chosen: list[tuple[Any, list[Any]]], action: Action, *, yes: bool, out_of_order: bool) -> list[Job]:
+def _move_selected(plans: Sequence[Any], action: Action, *, yes: bool) -> list[Job]:
     seen_at = None
     if action == "discard" and not yes:
-        seen_at = chosen[0][0].store.now()
-        found = [letter for letters, ids in chosen for letter in letters.store.find(ids).values()]
-        confirm(name_letters(found) + _question(action, sum(len(ids) for _, ids in chosen)), yes)
-    return [
-        act(letters, action, ids, expected=len(ids), seen_at=seen_at, out_of_order=out_of_order)
-        for letters, ids in chosen
-    ]
+        seen_at = plans[0].letters.store.now()
+        found = [letter for plan in plans for letter in plan.letters.store.find(plan.which).values()]
+        confirm(name_letters(found) + _question(action, sum(len(plan.which) for plan in plans)), yes)
+    return [plan.run(action, expected=len(plan.which), seen_at=seen_at) for plan in plans]
 
 
 def _question(action: Action, number: int, scope: str = "") -> str:
@@ -388,12 +446,19 @@ def _suggest_next_page(found: list[Any], limit: int, kinds: Kinds) -> None:
 def audit(
     context: typer.Context,
     limit: Limit = 100,
+    actor: Annotated[
+        str, typer.Option(metavar="NAME", show_default=False, help="Filter by part of the operator's name.")
+    ] = "",
     json: Json = False,
 ) -> None:
     """Show the audit log, newest first. It lists who replayed, discarded, paused or republished what."""
     with open_relay(options_of(context)) as relay:
-        found = relay.dead_letters.audit(limit + 1)
-    if len(found) > limit:
+        log = process_of(relay).tools.audit
+        # The table has a row for each job, but scripts get the entry of each batch.
+        found, more = (
+            (log.page(limit=limit + 1, actor=actor), None) if json else read_log(log, limit=limit, actor=actor)
+        )
+    if more or len(found) > limit:
         del found[limit:]
         print_note(f"these are the newest {limit:,} audit entries. Raise --limit to see older ones.")
     if json:
@@ -412,7 +477,12 @@ def _fields(letter: OutboxRecord | ConsumerDeadLetter, payload: bool = False) ->
     return fields
 
 
-def _row(letter: OutboxRecord | ConsumerDeadLetter, kinds: Kinds) -> tuple[object, ...]:
+def _row(letter: OutboxRecord | ConsumerDeadLetter, kinds: Kinds, tried: Mapping[int, Attempts]) -> tuple[object, ...]:
+    if isinstance(letter, OutboxRecord):
+        attempts = Attempts(letter.retry_count, letter.due_at, is_held=False)
+    else:
+        attempts = tried[letter.id]
+    mark = "(overtaken) " if getattr(letter, "overtaken", False) else "(held back) " if attempts.is_held else ""
     row = (
         # As an argument, the number of an outbox row would select a consumer's dead letter.
         None if kinds.are_both and isinstance(letter, OutboxRecord) else letter.id,
@@ -420,9 +490,9 @@ def _row(letter: OutboxRecord | ConsumerDeadLetter, kinds: Kinds) -> tuple[objec
         letter.event_type,
         letter.channel,
         letter.sequence,
-        letter.retry_count if isinstance(letter, OutboxRecord) else letter.deliveries,
-        format_time(letter.due_at if isinstance(letter, OutboxRecord) else letter.updated_at),
-        f"(overtaken) {letter.last_error}" if getattr(letter, "overtaken", False) else letter.last_error,
+        attempts.number,
+        format_time(attempts.last_at),
+        f"{mark}{letter.last_error}" if mark else letter.last_error,
     )
     return (getattr(letter, "consumer", "(outbox)"), *row) if kinds.consumers else row
 

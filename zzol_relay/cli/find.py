@@ -17,12 +17,13 @@ from zzol_relay.app.internals import process_of
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.cli.context import Json, open_relay, options_of
-from zzol_relay.cli.dead_letter_hints import suggest_row_number
+from zzol_relay.cli.dead_letter_hints import advisor_of, suggest_row_number
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_json, print_note, print_pairs, print_table, record_fields, undone_fields
 from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
 from zzol_relay.dead_letters.sql.consumer_list import ConsumerDeadLetterStore
 from zzol_relay.operations.event_history import DirectEvent, EventHistory, reached_redis_at
+from zzol_relay.operations.find import unquote_id
 from zzol_relay.operations.formatting import format_duration, format_time, parse_event_id
 from zzol_relay.operations.sql.find_events import EventFinder
 from zzol_relay.outbox.records import OutboxRecord
@@ -54,11 +55,15 @@ def find(
     """
     if sum(map(bool, (text, channel, correlation))) > 1:
         raise typer.BadParameter("give only one of TEXT, --channel and --correlation")
+    text = unquote_id(text)
     records: Sequence[OutboxRecord | DirectEvent]
     with open_relay(options_of(context)) as relay:
         event_id = parse_event_id(text)
         if event_id is not None and (history := relay.events.history(event_id)) is not None:
             _print_history(history, json, payload)
+            unapplied = {each.consumer for each in history.failures if each.status != "APPLIED"}
+            if not json and (caution := advisor_of(relay).caution(unapplied, event_id)):
+                print_note(caution)
             return
         if channel:
             records = relay.events.of_channel(channel, limit=limit)

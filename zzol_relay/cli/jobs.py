@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Annotated, Any
 
 import typer
@@ -45,7 +45,7 @@ def act(
     *,
     expected: int | None,
     estimate: int | None = None,
-    out_of_order: bool = False,
+    out_of_order: Collection[int] = (),
     **request: Any,
 ) -> Job:
     """Run a job with a progress bar. ``expected`` is the confirmed number of letters, and None means all that match."""

@@ -1,4 +1,4 @@
-"""``zzol-relay dead-letters discard --pending``: discard replays that their consumers have not handled yet."""
+"""``zzol-relay dead-letters stop`` and ``discard --pending``, for replays that their consumers haven't handled yet."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ from zzol_relay.app.internals import process_of
 from zzol_relay.base.database.audit import AuditStore
 from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.context import confirm
+from zzol_relay.cli.dead_letter_hints import explain_action
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.jobs import act, name_filter, name_letters, report
 from zzol_relay.cli.output import print_note
-from zzol_relay.dead_letters.api import FailedEvents
+from zzol_relay.dead_letters.api import FailedEvents, process_user
 from zzol_relay.dead_letters.filters import DeadLetterFilter
 from zzol_relay.dead_letters.sql.failure_list import freeze
 from zzol_relay.dead_letters.sql.pending_replays import PendingReplayStore
@@ -34,6 +35,16 @@ class WithoutPending(TyperCommand):
         self.params = [each for each in self.params if each.name != "pending"]
 
 
+def stop_pending(relay: Relay, which: Sequence[int] | DeadLetterFilter) -> None:
+    store = _store(relay)
+    stopped = store.stop(which, process_user())
+    print(f"stopped {stopped}", flush=True)
+    if running := len(store.selected(which)):
+        print_note(f"{quantity(running, 'replay is', 'replays are')} running right now, and can't be stopped.")
+    if not stopped:
+        raise typer.Exit(Exit.FAILED)
+
+
 def discard_pending(relay: Relay, ids: Sequence[int], row_filter: DeadLetterFilter, *, yes: bool) -> None:
     """Discard the pending replays in ``ids`` or, if ``ids`` is empty, all that match the filter."""
     store = _store(relay)
@@ -43,6 +54,7 @@ def discard_pending(relay: Relay, ids: Sequence[int], row_filter: DeadLetterFilt
     row_filter = freeze(row_filter, store.now())
     total = len(ids) or store.count(row_filter).number
     if total:
+        explain_action(relay, store, "discard", ids or row_filter)
         named = name_letters(store.by_row_numbers(ids))
         confirm(f"{named}Permanently discard {quantity(total, 'pending replay')}{scope}?", yes)
     replays = FailedEvents(store, AuditStore(process_of(relay).database), wake=lambda: None)

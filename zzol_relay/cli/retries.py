@@ -9,6 +9,7 @@ import typer
 
 from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
+from zzol_relay.cli.dead_letter_hints import explain_action
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.filters import InGroup, Limit, OfChannel, OfConsumer, OfType, WithError, refuse_empty_consumer
 from zzol_relay.cli.jobs import Wait, act, name_filter, name_letters, report
@@ -98,6 +99,7 @@ def move(
         raise typer.BadParameter("a discard has no result to wait for; leave out --wait")
     with open_relay(options_of(context)) as relay:
         if context.info_name == "now":
+            explain_action(relay, relay.retries.store, "retry", ids or row_filter)
             job = act(relay.retries, "retry", ids or row_filter, expected=len(set(ids)) if ids else None)
             moved = report(relay, [job], wait)
         else:
@@ -111,6 +113,7 @@ def move(
             total = len(set(rows))
             causes = store.cause_codes(rows)
             if total:
+                explain_action(relay, store, "discard", list(rows))
                 named = name_letters(store.by_row_numbers(ids or []))
                 confirm(f"{named}Permanently discard {quantity(total, 'event')}{scope}?", yes)
             changed = store.with_other_cause(causes)

@@ -11,9 +11,11 @@ from zzol_relay.base.database.audit import AuditEntry
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.pages import Site
 from zzol_relay.dashboard.typed_text import trim
+from zzol_relay.dead_letters.audit_log import read_log
 from zzol_relay.dead_letters.job import describe_letters
 from zzol_relay.dead_letters.sql.job_results import MAX_SEARCHED_JOBS, JobResults, PastAction
 from zzol_relay.operations.filter_words import describe_filter, readable_time
+from zzol_relay.operations.find import unquote_id
 from zzol_relay.operations.formatting import parse_event_id, parse_number
 
 _PAGE_SIZE = 50
@@ -31,12 +33,14 @@ class AuditPage:
     async def show(self, request: Request, viewer: Viewer) -> Response:
         audit = self._site.parts.audit
         below = parse_number(request.query_params.get("below", ""))
-        wanted = trim(request.query_params.get("event", ""))[:200]
+        wanted = unquote_id(trim(request.query_params.get("event", "")))[:200]
+        actor = trim(request.query_params.get("actor", ""))[:200]
         event_id = parse_event_id(wanted)
         entries: list[AuditEntry] = []
         actions: list[PastAction] = []
+        next_page = None
         if not wanted:
-            entries = await self._site.fetch(audit.page, below=below, limit=_PAGE_SIZE)
+            entries, next_page = await self._site.fetch(read_log, audit, below=below, limit=_PAGE_SIZE, actor=actor)
         elif event_id is None:
             actions = await self._site.fetch(JobResults(audit.database).of_channel, wanted)
         else:
@@ -44,11 +48,14 @@ class AuditPage:
             jobs = {each.job.id for each in actions}
             mentions = await self._site.fetch(audit.entries_for_event, event_id, _MAX_SEARCHED_ENTRIES)
             entries = [entry for entry in reversed(mentions) if entry.detail.get("job") not in jobs]
+        if wanted:
+            actions = [each for each in actions if actor.lower() in each.job.actor.lower()]
+            entries = [entry for entry in entries if actor.lower() in entry.actor.lower()]
         return self._site.render(
             request, "audit.html", viewer, entries=[(entry, _split_detail(entry)) for entry in entries],
             wanted=wanted, event_id=event_id, actions=actions, begins=below is None and not wanted,
             searched=_MAX_SEARCHED_ENTRIES, searched_jobs=MAX_SEARCHED_JOBS,
-            next=entries[-1].id if len(entries) == _PAGE_SIZE and not wanted else None,
+            actor=actor, next=next_page,
         )  # fmt: skip
 
 

@@ -10,10 +10,9 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import re
 import uuid
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple, cast
 from urllib.parse import urlsplit
@@ -37,6 +36,7 @@ from zzol_relay.dashboard.failure_lists import (
     ListPages,
     Query,
     letters_of,
+    read_advisor,
 )
 from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.jobs import Busy
@@ -46,10 +46,11 @@ from zzol_relay.dashboard.searches import EXPIRED, search_text
 from zzol_relay.dead_letters.api import run_job
 from zzol_relay.dead_letters.filters import DeadLetterFilter
 from zzol_relay.dead_letters.job import Action, Job, Skip, is_job_id, new_job_id
+from zzol_relay.dead_letters.messages import fold
 from zzol_relay.dead_letters.sql.error_groups import FIRST_KEYLESS_ID
 from zzol_relay.dead_letters.sql.failure_list import PreviewCount, freeze
 from zzol_relay.dead_letters.sql.job_results import JobResults
-from zzol_relay.operations.compared_settings import consumers_that_apply_replays
+from zzol_relay.operations.advice import Outlook
 from zzol_relay.operations.diagnosis import is_silent
 from zzol_relay.operations.diagnosis.disagreements import deployment_settings
 from zzol_relay.operations.formatting import parse_number, parse_time
@@ -64,10 +65,8 @@ _MAX_SELECTED_ROWS = 500
 _MAX_PINNED_ROWS = 10_000
 """A confirmation form names up to this many letters by row number. More could exceed the size limit for forms."""
 _MAX_NAMED_LETTERS = 5
-RETURNED = (Outcome.DECLINED, Outcome.HELD)
-"""The outcomes of letters that are back in their list without having been tried. A job offers to replay them."""
-_WORD = re.compile(r"([\w-]+)")
-_MAX_VARIANTS = 10
+RETURNED = {"consumer-replay": (Outcome.DECLINED, Outcome.HELD), "replay": (Outcome.SKIPPED,)}
+"""For each kind of job, the outcomes of letters that it left in their list untried. Its page offers to replay them."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -132,17 +131,13 @@ class Confirmations:
         sample = await site.live.latest()
         settings = deployment_settings(sample, site.settings)
         running = [each for each in sample.instances if not is_silent(each, settings)]
-        overtaken = 0
-        older = None
-        if action == "replay":
-            applying = await self._applying_consumers()
-            overtaken = await site.fetch(
-                self._store.count_overtaken, preview.which, except_for=applying, scan_limit=preview.counted.scanned
+        outlook = Outlook(notes=[])
+        if self._kind != UNDONE and preview.counted.number:
+            advisor = await site.fetch(read_advisor, site)
+            counted = preview.counted
+            outlook = await site.fetch(
+                advisor.outlook, self._store, action, preview.which, limit=counted.number, scan_limit=counted.scanned
             )
-            if self._kind == CONSUMERS:
-                older = await site.fetch(
-                    self._store.older, preview.which, except_for=applying, limit=preview.counted.number
-                )
         attempts = None
         if action == "retry":
             limits = attempt_limits(each.heartbeat for each in running)
@@ -153,12 +148,14 @@ class Confirmations:
         fields = [("do", values["do"]), ("job", new_job_id()), ("expected", preview.counted.number)]
         fields += [("at", now.isoformat()), ("list", list_query), *query.given.items()]
         fields += preview.fields
+        if self._kind == CONSUMERS and 0 < len(outlook.overtaken) <= _MAX_PINNED_ROWS:
+            fields.append(("overtaken", _join(outlook.overtaken)))
         return site.render(
             request, "preview.html", viewer, path=self._kind, noun=NOUNS[self._kind], action=action, scope=scope,
             query=query, text=text, preview=preview, counted=preview.counted, messages=fold(preview.errors),
-            cause=cause, overtaken=overtaken, older=older, attempts=attempts, fields=fields, back=back,
+            cause=cause, outlook=outlook, attempts=attempts, fields=fields, back=back,
             count_all=query.to_query_string(do=values["do"], count="all", back=back),
-            wants_older=values.get("only") == Outcome.HELD,
+            wants_older=values.get("only") in (Outcome.HELD, Outcome.SKIPPED),
             worker=any("worker" in each.role and each.redis_standing != "retired" for each in running),
             redis=sample.redis_error is None, policy=settings.on_dead_letter, retention=settings.retention,
             inbox_retention=settings.inbox_retention,
@@ -178,14 +175,15 @@ class Confirmations:
         job.expected = parse_number(form.get("expected")) if isinstance(which, DeadLetterFilter) else len(which)
         if not job.expected or job.expected >= 2**31:
             raise HTTPException(400, "No events are selected.")
-        is_consumer_replay = self._kind == CONSUMERS and action == "replay"
-        out_of_order = is_consumer_replay and bool(form.get("out_of_order"))
-        if is_consumer_replay and form.get("with_older"):
-            applying = await self._applying_consumers()
-            # If nothing matches any more, keep the filter, so that the job says so.
-            if ids := await site.fetch(self._store.with_older, which, except_for=applying, limit=job.expected):
-                which = ids
-                job.expected = len(ids)
+        out_of_order: list[int] = []
+        if self._kind == CONSUMERS and action == "replay" and form.get("out_of_order"):
+            # The permission covers only the overtaken letters, so that no other can pass an older one that fails again.
+            out_of_order = _parse_numbers(form.get("overtaken")) or await site.fetch(self._store.overtaken, which)
+        if action == "replay" and form.get("with_older"):
+            advisor = await site.fetch(read_advisor, site)
+            which, job.detail = await site.fetch(advisor.add_older, self._store, which, job.expected)
+            if not isinstance(which, DeadLetterFilter):
+                job.expected = len(which)
 
         def work() -> None:
             try:
@@ -198,13 +196,6 @@ class Confirmations:
         except Busy as busy:
             return site.render(request, "busy.html", viewer, status=409, id=busy.id)
         return redirect(request, f"/jobs/{job.id}", list=form.get("list"))
-
-    async def _applying_consumers(self) -> set[str]:
-        sample = await self._site.live.latest()
-        settings = deployment_settings(sample, self._site.settings)
-        return consumers_that_apply_replays(
-            each.heartbeat for each in sample.instances if not is_silent(each, settings)
-        )
 
     def _preview_selected(self, action: Action, ids: Sequence[Any]) -> _Preview:
         found = self._store.find(ids)
@@ -223,10 +214,11 @@ class Confirmations:
     def _letters_of_job(self, values: Mapping[str, str]) -> list[int]:
         """Return the row numbers of the letters that an earlier replay has left in the list, with one outcome."""
         job = self._store.jobs.get(values["of_job"]) if is_job_id(values["of_job"]) else None
-        if job is None or job.action != self._store.new_job("replay", "").action or values.get("only") not in RETURNED:
+        replay = self._store.new_job("replay", "").action
+        if job is None or job.action != replay or values.get("only") not in RETURNED.get(replay, ()):
             raise HTTPException(404, "There is no such job.")
         items = JobResults(self._site.parts.audit.database).items(job, Outcome(values["only"]), limit=_MAX_PINNED_ROWS)
-        return [item.letter_id for item in items if item.letter_id]
+        return [item.letter_id for item in items if item.letter_id and item.reason in (None, Skip.BLOCKED)]
 
     def _preview_found(self, action: Action, numbers: Sequence[int]) -> _Preview:
         store = self._store
@@ -370,36 +362,3 @@ def _parse_numbers(text: str) -> list[int]:
     if None in numbers:
         raise HTTPException(400, "One of the IDs is invalid.")
     return [number for number in numbers if number is not None]
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class FoldedMessage:
-    """One line of a preview. ``messages`` maps each exact message to its number of events."""
-
-    text: str
-    messages: Counter[str]
-
-
-def fold(errors: Iterable[str]) -> list[FoldedMessage]:
-    """Fold the errors into preview lines, most frequent first.
-
-    Among messages with the same first word and punctuation, a word that has over ten variants becomes ``…``. One
-    "HTTP 500" thus stands out among 150 "HTTP 404"s with different IDs. Error groups can't do this: they ignore
-    numbers such as status codes, yet are split by IDs that contain letters.
-    """
-    counts = Counter(errors)
-    by_shape = defaultdict(list)
-    for message in counts:
-        parts = _WORD.split(message)
-        first_word = parts[1:2]
-        punctuation = parts[::2]
-        by_shape[(*first_word, *punctuation)].append(parts)
-    lines: defaultdict[str, Counter[str]] = defaultdict(Counter)
-    for similar in by_shape.values():
-        varies = [len(set(variants)) > _MAX_VARIANTS for variants in zip(*similar, strict=True)]
-        for parts in similar:
-            message = "".join(parts)
-            text = "".join("…" if is_folded else part for part, is_folded in zip(parts, varies, strict=True))
-            lines[text][message] = counts[message]
-    folded = [FoldedMessage(text, messages) for text, messages in lines.items()]
-    return sorted(folded, key=lambda line: (-line.messages.total(), line.text))

@@ -16,6 +16,7 @@ from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.redis.keys import ShardKeys
 from zzol_relay.dashboard.attempts import attempt_limits
 from zzol_relay.dashboard.auth import Viewer
+from zzol_relay.dashboard.failure_lists import read_advisor
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.dashboard.scheduled import with_ids
 from zzol_relay.dashboard.typed_text import trim
@@ -24,7 +25,7 @@ from zzol_relay.dead_letters.sql.job_results import JobResults
 from zzol_relay.operations.diagnosis import is_silent
 from zzol_relay.operations.diagnosis.disagreements import settings_among
 from zzol_relay.operations.event_history import DirectEvent
-from zzol_relay.operations.find import Found
+from zzol_relay.operations.find import Found, unquote_id
 from zzol_relay.operations.formatting import format_payload, parse_event_id
 from zzol_relay.operations.sql.consumer_states import overall_status
 from zzol_relay.outbox.records import OutboxRecord
@@ -75,9 +76,11 @@ class EventPages:
         limits = attempt_limits(each.heartbeat for each in instances if not is_silent(each, settings))
         given_up = await self._site.fetch(self._dead_letters.in_channel, record.channel, record.event_id)
         states = await self._site.fetch(parts.consumer_states, [record, before] if before else [record])
+        advisor = await self._site.fetch(read_advisor, self._site)
+        advice = {letter.id: await self._site.fetch(advisor.advise, letter) for letter in given_up}
         return self._site.render(
             request, "event.html", viewer, states=states, status_of=overall_status, keys=_keys_of(record),
-            history=history, record=record, before=before, given_up=given_up,
+            history=history, record=record, before=before, given_up=given_up, advisor=advisor, advice=advice,
             payload=format_payload(record.payload) if shown else None, cause=parse_event_id(record.causation_id or ""),
             max_attempts=limits.get(""), policy=settings.on_dead_letter,
         )  # fmt: skip
@@ -90,7 +93,7 @@ class EventPages:
     async def find(self, request: Request, viewer: Viewer) -> Response:
         """Search recorded and direct events. The ``only`` and ``after`` parameters page through one of the two."""
         parts = self._site.parts
-        wanted = trim(request.query_params.get("q", ""))[:_MAX_QUERY_LENGTH]
+        wanted = unquote_id(trim(request.query_params.get("q", "")))[:_MAX_QUERY_LENGTH]
         only = request.query_params.get("only", "")
         after = request.query_params.get("after", "")
         event_id = parse_event_id(wanted)

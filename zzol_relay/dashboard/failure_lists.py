@@ -20,7 +20,7 @@ from zzol_relay.base.errors import ConfigurationError, InvalidEventError
 from zzol_relay.dashboard.attempts import is_paused
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.forms import Form
-from zzol_relay.dashboard.pages import Site, root
+from zzol_relay.dashboard.pages import Site, actor, redirect, root
 from zzol_relay.dashboard.payloads import Matches, Payloads
 from zzol_relay.dashboard.searches import EXPIRED, new_search_key, remember_search, search_text
 from zzol_relay.dashboard.typed_text import trim
@@ -35,6 +35,10 @@ from zzol_relay.dead_letters.sql.failure_list import (
     freeze,
 )
 from zzol_relay.dead_letters.sql.job_results import JobResults, PastAction
+from zzol_relay.dead_letters.sql.pending_replays import PendingReplayStore
+from zzol_relay.dead_letters.sql.resolved_list import LettersByStatus
+from zzol_relay.operations.advice import Advisor
+from zzol_relay.operations.find import unquote_id
 from zzol_relay.operations.formatting import format_payload, parse_duration, parse_event_id, parse_number, parse_time
 from zzol_relay.operations.sql.find_events import Delivered
 
@@ -47,6 +51,13 @@ RETRIES = "retries"
 """Events that will be tried again."""
 UNDONE = "undone"
 """Events whose commits the database has lost."""
+QUEUED = "queued-replays"
+"""Consumer dead letters whose replay hasn't finished."""
+COMPENSATED = "compensated"
+"""Events that ``on_give_up`` has resolved."""
+_STATUSES = {QUEUED: "PENDING", COMPENSATED: "COMPENSATED"}
+"""The lists of consumer dead letters that aren't open. No job acts on these."""
+_TABS = (EVENTS, CONSUMERS, *_STATUSES)
 NOUNS = {EVENTS: "dead letter", CONSUMERS: "consumer dead letter", RETRIES: "failing event", UNDONE: "undone event"}
 RETRY_ACTIONS = {EVENTS: "replay", CONSUMERS: "replay", RETRIES: "retry", UNDONE: None}
 """The action that each list offers in addition to discarding."""
@@ -56,6 +67,7 @@ _MAX_SCANNED_ROWS = 10_000
 """Maximum number of rows that one payload search scans."""
 SEARCH_SECONDS = 10.0
 """Time limit for a filter or preview query, after which the page offers to continue."""
+_OTHER_TAB_SECONDS = 1.0
 _CAUSES_PER_PAGE = 8
 _MAX_GROUPED_ROWS = 5_000
 """The sample size for grouping by cause."""
@@ -77,6 +89,7 @@ class Query:
 
     def __init__(self, values: Mapping[str, str]) -> None:
         self.values = {name: trim(values.get(name, ""))[:200] for name in self.NAMES}
+        self.values["channel"] = unquote_id(self.values["channel"])
         self.given = {name: value for name, value in self.values.items() if value}
 
     def filter(self) -> DeadLetterFilter:
@@ -97,6 +110,8 @@ class Query:
 def letters_of(site: Site, kind: str) -> Any:
     """Return the operator's API for a kind of list."""
     parts = site.parts
+    if kind in _STATUSES:
+        return LettersByStatus(parts.audit.database, site.settings, [_STATUSES[kind]], since=None, until=None)
     lists = {
         EVENTS: parts.dead_letters,
         CONSUMERS: parts.consumer_dead_letters,
@@ -106,14 +121,23 @@ def letters_of(site: Site, kind: str) -> Any:
     return lists[kind]
 
 
+def read_advisor(site: Site) -> Advisor:
+    return Advisor(site.parts.audit.database, site.settings)
+
+
+def stop_replays(site: Site, which: Sequence[int] | DeadLetterFilter, viewer: Viewer) -> None:
+    PendingReplayStore(site.parts.audit.database, site.settings).stop(which, actor(viewer))
+    site.live.expire()
+
+
 class ListPages:
     """The pages of one list."""
 
     def __init__(self, site: Site, kind: str) -> None:
         self._site = site
         self._kind = kind
-        self._by_consumer = kind in (CONSUMERS, RETRIES)
-        self._retry_action = RETRY_ACTIONS[kind]
+        self._by_consumer = kind in (CONSUMERS, RETRIES, *_STATUSES)
+        self._retry_action = RETRY_ACTIONS.get(kind)
 
     @property
     def letters(self) -> Any:
@@ -145,8 +169,8 @@ class ListPages:
     async def list(self, request: Request, viewer: Viewer) -> Response:
         values = request.query_params
         text = search_text(request)
-        # The two dead letter lists show exact totals in their tabs.
-        await self._site.read_header(request, exact=self._kind in (EVENTS, CONSUMERS))
+        # The dead letter lists show exact totals in their tabs.
+        await self._site.read_header(request, exact=self._kind in _TABS)
         fetch = self._site.fetch
         store = self.letters.store
         query = Query(values)
@@ -181,6 +205,12 @@ class ListPages:
         may_miss_consumers = summary.is_estimate and self._by_consumer and "consumer" not in query.given
         by_consumer = await fetch(store.count_by_consumer) if may_miss_consumers else {}
         previews = await fetch(self._payloads.previews, page.letters)
+        tabs = await fetch(self._count_tabs) if self._kind in _TABS else {}
+        is_filtered = self._kind == CONSUMERS and (query.given or text) and not error
+        elsewhere = [kind for kind in tabs if is_filtered and await fetch(self._matches_in, kind, text, query)]
+        attempts = {}
+        if self._kind == CONSUMERS:
+            attempts = await fetch((await fetch(read_advisor, self._site)).attempts, page.letters)
         next_ = f"{page.next.id}@{page.next.key}" if page.next else None
         search = values.get("search") if text else None
         link = functools.partial(query.to_query_string, order=order, search=search)
@@ -193,8 +223,33 @@ class ListPages:
             offset=offset, page_size=_PAGE_SIZE, begins=after is None, first=link(),
             next=link(after=next_) if next_ else None,
             more_matches=link(after=values.get("after"), offset=str(offset + _PAGE_SIZE)),
+            tabs=tabs, elsewhere=elsewhere, attempts=attempts, event_id=parse_event_id(query.values["channel"]),
+            has_stopped="stopped" in values,
             other=link(order="newest" if order == "oldest" else "oldest"),
         )  # fmt: skip
+
+    def _count_tabs(self) -> dict[str, int]:
+        return {kind: letters_of(self._site, kind).count(DeadLetterFilter()) for kind in _STATUSES}
+
+    def _matches_in(self, kind: str, text: str | None, query: Query) -> bool:
+        """Return whether a search finds letters that have moved on to another list."""
+        other = ListPages(self._site, kind)
+        if text:
+            return bool(other.search_payloads(text, query.given).numbers)
+        store = other.letters.store
+        return bool(
+            store.search(query.filter(), order="newest", after=None, limit=1, seconds=_OTHER_TAB_SECONDS).letters
+        )
+
+    async def stop(self, request: Request, viewer: Viewer, form: Form) -> Response:
+        """Return queued replays to the dead letters. This loses nothing, so it needs no confirmation."""
+        query = Query({name: form.get(name) for name in Query.NAMES})
+        numbers = [number for number in map(parse_number, form.all("id")) if number]
+        which = query.filter() if form.get("do") == "stop-matching" else numbers
+        if not which:
+            raise HTTPException(400, "No events are selected.")
+        await self._site.fetch(stop_replays, self._site, which, viewer)
+        return redirect(request, f"/{QUEUED}", **query.given, stopped="yes")
 
     async def entry(self, request: Request, viewer: Viewer) -> Response:
         """Show one consumer dead letter."""
@@ -209,8 +264,12 @@ class ListPages:
         data = entry.fields.get("data")
         failures = await self._site.fetch(self._site.parts.events.failures, entry.event_id) if entry.event_id else []
         actions, delivery = await self._site.fetch(self._past_of, entry) if entry.event_id else ([], None)
+        advisor = await self._site.fetch(read_advisor, self._site)
+        is_open = entry.status == "DEAD_LETTER"
         return self._site.render(
             request, "entry.html", viewer, actions=actions, delivery=delivery, entry=entry,
+            advice=await self._site.fetch(advisor.advise, entry) if is_open else None,
+            caution=advisor.caution([entry.consumer], entry.event_id),
             fields=fields if shown else None,
             failure=next((each for each in failures if each.consumer == entry.consumer), None),
             payload=format_payload(data) if data is not None and shown else None,
@@ -246,8 +305,9 @@ class ListPages:
 
 
 def failure_routes(site: Site) -> list[Route]:
-    pages = {kind: ListPages(site, kind) for kind in NOUNS}
+    pages = {kind: ListPages(site, kind) for kind in (*NOUNS, *_STATUSES)}
     routes = [
+        Route(f"/{QUEUED}/stop", site.action(pages[QUEUED].stop), methods=["POST"]),
         Route(f"/{CONSUMERS}/{{id:int}}", site.page(pages[CONSUMERS].entry)),
         Route(f"/{UNDONE}/{{id:int}}", site.page(pages[UNDONE].undone)),
     ]

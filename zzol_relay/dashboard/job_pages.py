@@ -22,7 +22,16 @@ from zzol_relay.base.plurals import quantity
 from zzol_relay.dashboard.attempts import explain_waits
 from zzol_relay.dashboard.auth import Viewer
 from zzol_relay.dashboard.confirmations import RETURNED
-from zzol_relay.dashboard.failure_lists import CONSUMERS, EVENTS, NOUNS, RETRIES, UNDONE, letters_of
+from zzol_relay.dashboard.failure_lists import (
+    CONSUMERS,
+    EVENTS,
+    NOUNS,
+    RETRIES,
+    UNDONE,
+    letters_of,
+    read_advisor,
+    stop_replays,
+)
 from zzol_relay.dashboard.forms import Form
 from zzol_relay.dashboard.jobs import RECORD_WAIT_SECONDS
 from zzol_relay.dashboard.pages import Site, actor, redirect
@@ -32,6 +41,7 @@ from zzol_relay.dead_letters.sql.jobs import JobStore
 from zzol_relay.operations.formatting import parse_number
 
 _BY_AUDIT_PREFIX = {"": EVENTS, "consumer": CONSUMERS, "retries": RETRIES, "undone": UNDONE}
+_MAY_HAVE_CALLED = (Outcome.FAILED, Outcome.DISCARDED, Outcome.UNKNOWN)
 _PAGE_SIZE = 50
 _MAX_GROUPS = 50
 _MAX_SHOWN_WAITS = 3
@@ -60,6 +70,7 @@ class _Result:
     """Why the first waiting letters are waiting."""
     are_waits_explained: bool = False
     new_dead_letters: tuple[int, int] = (0, 0)
+    caution: str = ""
 
 
 class JobPages:
@@ -97,7 +108,7 @@ class JobPages:
             request, "job.html", viewer, job=job, path=kind, state=state, result=result, size=size,
             title=f"{job.verb.capitalize()} {quantity(size, NOUNS[kind])}", tiles=main_totals(result.totals),
             only=only, page=page, page_size=_PAGE_SIZE, max_groups=_MAX_GROUPS, may_change=may_change,
-            returned=RETURNED, list_query=request.query_params.get("list", ""),
+            returned=RETURNED.get(job.action, ()), list_query=request.query_params.get("list", ""),
             polls=state == "running" or awaits_consumers or (may_change and idle_seconds < _POLL_FOR_SECONDS),
             why_unknown=self._results.why_unknown,
         )  # fmt: skip
@@ -115,6 +126,15 @@ class JobPages:
             await self._job(request)
             await site.fetch(self._store.request_stop, id, actor(viewer))
         return redirect(request, f"/jobs/{id}", list=form.get("list"))
+
+    async def stop_queued(self, request: Request, viewer: Viewer, form: Form) -> Response:
+        """Return the job's replays that are still queued to the dead letters."""
+        job = await self._job(request)
+        if job.action != "consumer-replay":
+            raise HTTPException(400, "Only the replays of consumer dead letters can be taken out of their queue.")
+        items = await self._site.fetch(self._results.items, job, Outcome.WAITING, limit=2**31)
+        await self._site.fetch(stop_replays, self._site, [item.letter_id for item in items if item.letter_id], viewer)
+        return redirect(request, f"/jobs/{job.id}", list=form.get("list"))
 
     async def _job(self, request: Request) -> Job:
         id = request.path_params["id"]
@@ -146,6 +166,9 @@ class JobPages:
         elif job.state != "running" and totals.total() > 1:
             # This reads every item, so leave it out for as long as the page updates itself.
             result.groups = results.groups(job)
+        if unsettled := [item for item in (*items, *result.groups) if item.outcome in _MAY_HAVE_CALLED]:
+            event_id = unsettled[0].event_id if totals.total() == 1 else None
+            result.caution = read_advisor(self._site).caution({item.consumer for item in unsettled}, event_id)
         return result
 
     def _with_notes(
@@ -165,6 +188,7 @@ def job_routes(site: Site) -> list[Route]:
     return [
         Route("/jobs/{id}", site.page(jobs.job, load_header=False)),
         Route("/jobs/{id}/request-stop", site.action(jobs.stop), methods=["POST"]),
+        Route("/jobs/{id}/stop-queued", site.action(jobs.stop_queued), methods=["POST"]),
     ]
 
 

@@ -14,6 +14,7 @@ Read in this order:
 2. ``sql/failure_list.py``: the queries that both kinds share. ``FailureList.move`` implements replay and discard.
 3. ``sql/outbox_list.py`` and ``sql/consumer_list.py``: the behavior specific to each kind.
 4. ``job``, ``sql/jobs.py`` and ``sql/job_results.py``: the record of each action, with an outcome for every letter.
+5. ``audit_log`` and ``messages``: summaries of the audit log and of errors, for display.
 
 **Design decisions.**
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import getpass
 import uuid
 from builtins import list as list_of
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, Generic, TypeVar
 
 from zzol_relay.base.background.callables import refuse_async
@@ -130,10 +130,13 @@ class DeadLetters(FailedEvents[Letter, Id]):
         find all the entries from one call.
 
         A worker publishes replayed outbox events. By default, they arrive out of order and are marked as replays. With
-        ``on_dead_letter="block"``, they arrive in order and unmarked. Consumers pick up their replayed dead letters
-        within a second. They never apply an event twice. If a consumer has applied a later event of the same channel,
-        it declines the replay. It also holds back a replay while the channel has an older dead letter that can still
-        be applied in order. Neither happens if it has ``on_replay="apply"``, or you pass ``out_of_order=True``.
+        ``on_dead_letter="block"``, they arrive in order and unmarked. An outbox dead letter is skipped if you leave out
+        an older one of its channel that can still be applied in order.
+
+        Consumers pick up their replayed dead letters within a second. They never apply an event twice. If a consumer
+        has applied a later event of the same channel, it declines the replay. It also holds back a replay while the
+        channel has an older dead letter that can still be applied in order. Neither happens if it has
+        ``on_replay="apply"``, or you pass ``out_of_order=True``.
         """
         return self._move(
             "replay", which, limit=limit, actor=actor, progress=progress, tag=tag, out_of_order=out_of_order
@@ -147,10 +150,15 @@ def run_job(
     *,
     limit: int | None = None,
     progress: Progress | None = None,
-    out_of_order: bool = False,
+    out_of_order: bool | Collection[int] = False,
 ) -> None:
-    """Run a job on one of the operator's lists, until it is done or someone stops it. ``job`` then has the counts."""
-    store = letters.store.out_of_order() if out_of_order else letters.store
+    """Run a job on one of the operator's lists, until it is done or someone stops it. ``job`` then has the counts.
+
+    ``out_of_order`` is True for all letters, or has the row numbers of those that may be replayed out of order.
+    """
+    store = letters.store
+    if out_of_order:
+        store = store.out_of_order(None if out_of_order is True else frozenset(out_of_order))
     state: State = "done"
     try:
         for _ in store.move(job, which, limit=limit):

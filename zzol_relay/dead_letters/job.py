@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, Literal, cast
 
-from zzol_relay.base.database.job_items import Outcome
+from zzol_relay.base.database.job_items import STOPPED_BY, Outcome
 from zzol_relay.base.plurals import quantity
 
 Action = Literal["replay", "retry", "discard"]
@@ -43,6 +43,8 @@ class Skip(enum.StrEnum):
     DISCARDED = "discarded"
     DEAD = "dead"
     FINISHED = "finished"
+    COMPENSATED = "compensated"
+    """Stored as ``FINISHED``, which release 2.1 can read."""
     BLOCKED = "blocked"
     EXHAUSTED = "exhausted"
     MISSING = "missing"
@@ -68,7 +70,8 @@ _SKIP_REASONS = {
     Skip.DISCARDED: "already discarded",
     Skip.DEAD: "already a dead letter",
     Skip.FINISHED: "already finished, or never in this list",
-    Skip.BLOCKED: "waiting behind an unpublished event",
+    Skip.COMPENSATED: "already compensated by on_give_up, so nothing can run",
+    Skip.BLOCKED: "held back behind an unpublished event",
     Skip.EXHAUSTED: "at the limit of replays, so only a discard is possible",
     Skip.MISSING: "not found",
     Skip.UNMATCHED: "replayed or discarded since the preview, so possibly in the list with a new error",
@@ -100,6 +103,8 @@ class Job:
     """When the operator saw the letters. Dead letters that have changed since are skipped."""
     changed: frozenset[int] = frozenset()
     """The row numbers of other letters that are no longer what the operator saw. They are skipped too."""
+    detail: dict[str, Any] = dataclasses.field(default_factory=dict)
+    """Further details for the job's audit entries."""
     is_recorded: bool = False
     """Whether the job's row has been written."""
     skipped: Counter[tuple[Skip, str]] = dataclasses.field(default_factory=Counter)
@@ -143,12 +148,12 @@ class JobItem:
 
     @property
     def explanation(self) -> str:
-        """Say why the letter was skipped or held back, or who discarded it while the job was waiting for it."""
+        """Say why the letter was skipped or held back, or who stopped or discarded it while the job was waiting."""
         if self.outcome is Outcome.HELD:
             return f"behind {self.other_actor}"
         if self.reason:
             return self.reason.explain(self.other_actor)
-        return f"by {self.other_actor}" if self.other_actor else ""
+        return f"by {self.other_actor.removeprefix(STOPPED_BY)}" if self.other_actor else ""
 
 
 def audit_summary(job: Job, items: Sequence[JobItem]) -> dict[str, Any]:
@@ -156,6 +161,7 @@ def audit_summary(job: Job, items: Sequence[JobItem]) -> dict[str, Any]:
     moved = [item for item in items if not item.reason]
     groups = Counter((item.consumer, item.event_type, item.cause) for item in moved)
     detail = {
+        **job.detail,
         "tag": job.tag,
         "job": job.id,
         "channel": moved[0].channel if moved else None,

@@ -29,6 +29,7 @@ _ACTIONS = {
     "discard": "Discarded",
     "consumer-replay": "Replayed for a consumer",
     "consumer-discard": "Discarded for a consumer",
+    "consumer-stop": "Replay stopped",
     "retries-retry": "Retried immediately",
     "retries-discard": "Discarded while waiting for a retry",
     "undone-discard": "Discarded from the undone events",

@@ -20,6 +20,7 @@ from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.events.event import validate_channel
 from zzol_relay.base.redis.keys import logical_stream
 from zzol_relay.operations.event_history import DirectEvent, EventHistory, as_sent, direct_event
+from zzol_relay.operations.formatting import parse_event_id
 from zzol_relay.operations.redis.search_entries import search_entries
 from zzol_relay.operations.results import Retry
 from zzol_relay.operations.sql.find_events import SCAN_BATCH_ROWS, EventFinder
@@ -37,6 +38,12 @@ _MAX_CLOCK_SKEW_MS = 60_000
 """How far the Redis clock may lag behind the database clock."""
 _EFFECT_WINDOW_MS = 1000
 """Most follow-up events are published within this time of the event that caused them."""
+
+
+def unquote_id(text: str) -> str:
+    """Remove the quotes and punctuation around an event ID that was copied from JSON or a log. Keep any other text."""
+    bare = text.strip(" \t\"'`\u2018\u2019\u201c\u201d,;.()[]<>")
+    return bare if parse_event_id(bare) else text
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -66,9 +66,11 @@ class AuditStore:
     def database(self) -> Database:
         return self._db
 
-    def page(self, *, below: int | None = None, limit: int = 50) -> list[AuditEntry]:
-        """Return a page of entries, newest first. If ``below`` is given, return only entries with a lower ID."""
+    def page(self, *, below: int | None = None, limit: int = 50, actor: str = "") -> list[AuditEntry]:
+        """Return the newest entries with an ID ``below`` the given one, whose actor's name contains ``actor``."""
         chosen = select(self._t).where(self._is_entry).order_by(self._t.c.id.desc()).limit(limit)
+        if actor:
+            chosen = chosen.where(func.instr(func.lower(self._t.c.actor), func.lower(actor)) > 0)
         return self._read(chosen if below is None else chosen.where(self._t.c.id < below))
 
     def of_actions(self, actions: Collection[str], since: datetime, limit: int) -> list[AuditEntry]:

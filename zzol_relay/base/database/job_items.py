@@ -35,6 +35,8 @@ class Outcome(enum.StrEnum):
     HELD = "held"
     """The letter would have overtaken an older one. Release 2.0 must be able to read this outcome, so it is stored as
     ``DECLINED``, with the older letter in ``other_actor``."""
+    STOPPED = "stopped"
+    """An operator took the replay out of the queue. It is stored like ``HELD``, with ``STOPPED_BY`` and the name."""
     SKIPPED = "skipped"
     UNKNOWN = "unknown"
     """The attempt is over, but its process stored no outcome, for example for lack of a grant."""
@@ -44,6 +46,7 @@ class Outcome(enum.StrEnum):
         return {"failed": "failed again", "waiting": "still waiting", "held": "held back"}.get(self.value, self.value)
 
 
+STOPPED_BY = "a stop by "
 OF_INBOX_OUTCOME = {
     "applied": Outcome.SUCCEEDED,
     "dead": Outcome.FAILED,

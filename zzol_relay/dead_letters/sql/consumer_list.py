@@ -2,33 +2,29 @@
 
 from __future__ import annotations
 
-import itertools
 import uuid
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
 import msgspec
-from sqlalchemy import ColumnElement, Connection, Row, select
+from sqlalchemy import ColumnElement, Connection, Row, case, func, select
 from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.batches import batched
 from zzol_relay.base.config.settings import Settings
-from zzol_relay.base.database.by_key import update_by_key
+from zzol_relay.base.database.by_key import force_index, update_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import is_denied
 from zzol_relay.base.database.job_items import consumer_replay
-from zzol_relay.base.database.last_applied import is_overtaken
+from zzol_relay.base.database.last_applied import applied_in_channel, is_overtaken
 from zzol_relay.base.database.row_status import Status
+from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.errors import DeadLetterError
 from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
 from zzol_relay.consumers.sql.dead_letter_queue import letter_columns, to_dead_letter
-from zzol_relay.dead_letters.filters import DeadLetterFilter
 from zzol_relay.dead_letters.job import Action, Job, Skip
-from zzol_relay.dead_letters.sql.failure_list import BATCH, FailureList, FrozenFilter, ListSchema
-from zzol_relay.dead_letters.sql.older_letters import OlderLetters, Selected, find_older
-
-_ROWS_PER_SCAN = 10_000
+from zzol_relay.dead_letters.sql.failure_list import BATCH, FailureList, ListSchema
 
 
 class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
@@ -36,12 +32,15 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
 
     def __init__(self, database: Database, settings: Settings) -> None:
         t = database.tables.inbox_dead_letter
+        last_failure = _last_failure(database.tables)
         schema = ListSchema(
             table=t,
             id=t.c.id,
             sorted_by=t.c.consumer,
             failed_at=t.c.updated_at,
             failed_first_at=t.c.created_at,
+            failed_last_at=last_failure,
+            aged_from=last_failure,
             index="status",
         )
         super().__init__(database, settings, schema, audit_prefix="consumer-")
@@ -89,43 +88,16 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
     def _is_overtaken(self, except_for: Collection[str]) -> ColumnElement[bool]:
         return is_overtaken(self._db.tables) & self._db.tables.inbox_dead_letter.c.consumer.not_in(except_for)
 
-    def older(
-        self, which: Sequence[int] | DeadLetterFilter, *, except_for: Collection[str], limit: int | None = None
-    ) -> OlderLetters:
-        """Find the letters that hold back the selected ones, of which ``limit`` takes only the first.
+    def _still_in_order(self, consumer: str, channels: Mapping[str, Mapping[int, int]]) -> Iterable[Any]:
+        c = self._t.c
+        chosen = select(c.id, c.channel, c.sequence).where(c.consumer == consumer, c.channel.in_(channels))
+        # A letter stays open if a republish applies its event, so it's not enough to leave out the overtaken ones.
+        is_unapplied = c.sequence > func.coalesce(applied_in_channel(self._db.tables), 0)
+        chosen = chosen.where(c.status == Status.DEAD_LETTER.value, is_unapplied)
+        return self._db.read("dead_letters", force_index(chosen, self._t, f"ix_{self._t.name}_channel"))
 
-        ``except_for`` names consumers to leave out.
-        """
-        if isinstance(which, DeadLetterFilter) and which.given().keys() <= {"consumer", "channel", "failed_before"}:
-            # Spare the scan of a long list: such a filter selects whole channels, apart from their latest failures.
-            return OlderLetters(held=0, ids=[])
-        selection = itertools.islice(self._selected(which), limit)
-        return find_older(self._db, (letter for letter in selection if letter.consumer not in except_for))
-
-    def with_older(
-        self, which: Sequence[int] | DeadLetterFilter, *, except_for: Collection[str], limit: int | None = None
-    ) -> list[int]:
-        """Return the IDs of the selected letters, together with those that ``older`` finds."""
-        selection = list(itertools.islice(self._selected(which), limit))
-        older = find_older(self._db, (letter for letter in selection if letter.consumer not in except_for))
-        # Keep the given IDs that are no longer listed, so that the job reports them as skipped.
-        selected = [letter.id for letter in selection] if isinstance(which, DeadLetterFilter) else which
-        return sorted({*selected, *older.ids})
-
-    def _selected(self, which: Sequence[int] | DeadLetterFilter) -> Iterator[Selected]:
-        if isinstance(which, DeadLetterFilter):
-            parts = (rows.where(*self._matching(which)) for rows, _ in self._ranges(which, _ROWS_PER_SCAN))
-        else:
-            parts = (select(self._t.c.id).where(self._has_id(ids), self._is_listed) for ids in batched(which, BATCH))
-        only_rows = which.only_rows if isinstance(which, FrozenFilter) else None
-        for part in parts:
-            rows = self._db.read(
-                "dead_letters", part.with_only_columns(*(self._t.c[name] for name in Selected._fields))
-            )
-            yield from (Selected(*row) for row in rows if only_rows is None or row.id in only_rows)
-
-    def out_of_order(self) -> ConsumerDeadLetterStore:
-        return _OutOfOrderReplays(self._db, self._settings)
+    def out_of_order(self, only_rows: Collection[int] | None) -> ConsumerDeadLetterStore:
+        return _OutOfOrderReplays(self._db, self._settings, only_rows)
 
     def _batches(self, action: Action, ids: Sequence[int]) -> Iterable[Sequence[int]]:
         # A consumer starts on each batch as soon as it commits. Sort the IDs so that a later batch never contains an
@@ -153,17 +125,33 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
         return to_dead_letter(row, payload=payload)
 
 
+def _last_failure(tables: Tables) -> Any:
+    """Return SQL for "last failed". A replay changes ``updated_at`` even if it is held back, declined or stopped."""
+    letters = tables.inbox_dead_letter
+    c = letters.c
+    failure = tables.failure.c
+    last_at = select(failure.last_at).where(failure.event_id == c.event_id, failure.consumer == c.consumer)
+    is_put_back = (c.status == Status.DEAD_LETTER.value) & (c.replays > 0)
+    stored = func.coalesce(last_at.correlate(letters).scalar_subquery(), c.updated_at)
+    return case((is_put_back, stored), else_=c.updated_at)
+
+
 class _OutOfOrderReplays(ConsumerDeadLetterStore):
     """Stores the operator's permission with each replay. It names the replay's number, so it covers no later replay."""
 
     _audit_flag = "out_of_order"
+
+    def __init__(self, database: Database, settings: Settings, only_rows: Collection[int] | None) -> None:
+        super().__init__(database, settings)
+        self._only_rows = only_rows
 
     def _change(
         self, connection: Connection, job: Job, letters: Sequence[Any], failed_before: Any, skips: dict[int, Skip]
     ) -> Sequence[Any]:
         changed = super()._change(connection, job, letters, failed_before, skips)
         c = self._t.c
-        allow = update_by_key(self._t).where(c.id.in_(self._ids(changed))).values(out_of_order_replay=c.replays)
+        allowed = [id for id in self._ids(changed) if self._only_rows is None or id in self._only_rows]
+        allow = update_by_key(self._t).where(c.id.in_(allowed)).values(out_of_order_replay=c.replays)
         try:
             connection.execute(allow)
         except DBAPIError as error:

@@ -9,6 +9,7 @@ operators use: outbox dead letters are identified by event ID. A *letter* is the
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import math
 import sys
 import time
@@ -52,6 +53,7 @@ from zzol_relay.dead_letters.sql import row_ids
 from zzol_relay.dead_letters.sql.error_causes import CauseSummary, cause_id, describe_cause, name_causes, read_causes
 from zzol_relay.dead_letters.sql.error_groups import count_events, in_group, read_groups, select_buckets
 from zzol_relay.dead_letters.sql.jobs import JobStore
+from zzol_relay.dead_letters.sql.older_letters import OlderLetters, Selected, find_older
 
 _log = get_logger("zzol_relay")
 
@@ -177,6 +179,8 @@ class ListSchema:
     failed_first_at: Any = None
     """The time that "first seen" reports. Unlike ``failed_at``, it must survive a replay."""
     failed_last_at: Any = None
+    aged_from: Any = None
+    """The time from which filters measure an age, unless it is ``failed_at``."""
 
 
 class FailureList(Generic[Letter, Id]):
@@ -201,6 +205,7 @@ class FailureList(Generic[Letter, Id]):
         self._failed_at = schema.failed_at
         self._failed_first_at = schema.failed_at if schema.failed_first_at is None else schema.failed_first_at
         self._failed_last_at = schema.failed_at if schema.failed_last_at is None else schema.failed_last_at
+        self._aged_from = schema.failed_at if schema.aged_from is None else schema.aged_from
         is_dead_letter = schema.table.c.status == Status.DEAD_LETTER.value
         self._is_listed = is_dead_letter if schema.listed is None else schema.listed
         self._index = schema.index
@@ -415,20 +420,59 @@ class FailureList(Generic[Letter, Id]):
                 letters += self._find_open(ids)
         return self._ids([letter for letter in letters if letter.replays >= MAX_REPLAYS])
 
-    def count_overtaken(
-        self, which: Sequence[Id] | DeadLetterFilter, *, except_for: Collection[str] = (), scan_limit: int | None = None
-    ) -> int:
-        """Count the selected dead letters after which a consumer has applied a later event of the same channel.
+    def _selections(self, which: Sequence[Id] | DeadLetterFilter, scan_limit: int | None) -> Iterator[Select[Any]]:
+        """Split the selected rows into short queries. ``scan_limit`` restricts a filter to the oldest rows."""
+        if not isinstance(which, DeadLetterFilter):
+            return (select(self._t.c.id).where(self._has_id(ids), self._is_listed) for ids in batched(which, BATCH))
+        size = min(scan_limit or sys.maxsize, _MAX_ROWS_PER_STATEMENT)
+        ranges = itertools.islice(self._ranges(which, size), math.ceil(scan_limit / size) if scan_limit else None)
+        return (rows.where(*self._matching(which)) for rows, _ in ranges)
 
-        ``except_for`` names consumers to leave out. ``scan_limit`` restricts a filter to the oldest rows.
+    def selected(self, which: Sequence[Id] | DeadLetterFilter, limit: int | None = None) -> list[Selected]:
+        """Return the first ``limit`` listed rows that ``which`` selects."""
+        c = self._t.c
+        columns = (c.id, c.get("consumer", literal("")), c.channel, c.sequence)
+        only_rows = which.only_rows if isinstance(which, FrozenFilter) else None
+        queries = (part.with_only_columns(*columns) for part in self._selections(which, None))
+        rows = (Selected(*row) for query in queries for row in self._db.read("dead_letters", query))
+        return list(itertools.islice((row for row in rows if only_rows is None or row.id in only_rows), limit))
+
+    def call_histories(self, which: Sequence[Id] | DeadLetterFilter, *, scan_limit: int | None = None) -> Iterator[Any]:
+        """Yield the selected rows' ``consumer``, ``last_error`` and call history, with the number of such ``letters``.
+
+        A row whose consumer has decided to give up comes alone, with its row ``number``. Needs a ``consumer`` column.
+        """
+        c = self._t.c
+        failure = self._db.tables.failure.alias("calls")
+        f = failure.c
+        attempts = func.coalesce(f.attempts, 0).label("attempts")
+        number = case((f.give_up_error.is_not(None), c.id)).label("number")
+        texts: list[Any] = [func.min(column).label(column.name) for column in (f.give_up_error, c.last_error)]
+        columns = (c.consumer, attempts, f.attempts_without_success, number, *texts, func.count().label("letters"))
+        joined = self._t.outerjoin(failure, (f.event_id == c.event_id) & (f.consumer == c.consumer))
+        for part in self._selections(which, scan_limit):
+            grouped = part.with_only_columns(*columns).select_from(joined).order_by(None)
+            grouped = grouped.group_by(c.consumer, f.attempts, f.attempts_without_success, "number")
+            yield from self._db.read("dead_letters", grouped)
+
+    def overtaken(
+        self, which: Sequence[Id] | DeadLetterFilter, *, except_for: Collection[str] = (), scan_limit: int | None = None
+    ) -> list[int]:
+        """Return the selected row numbers after which a consumer has applied a later event of the same channel.
+
+        ``except_for`` names consumers to leave out.
         """
         is_overtaken = self._is_overtaken(except_for)
-        if isinstance(which, DeadLetterFilter):
-            parts = [self._matches_within(which, "oldest", scan_limit)[0]]
-        else:
-            parts = [select(self._t.c.id).where(self._has_id(ids), self._is_listed) for ids in batched(which, BATCH)]
-        counts = (part.with_only_columns(func.count()).where(is_overtaken) for part in parts)
-        return sum(self._db.read("dead_letters", count)[0][0] for count in counts)
+        queries = (part.where(is_overtaken) for part in self._selections(which, scan_limit))
+        return [row.id for query in queries for row in self._db.read("dead_letters", query)]
+
+    def older(self, selection: Iterable[Selected]) -> OlderLetters:
+        """Find the dead letters that hold back these."""
+        return find_older(selection, self._still_in_order)
+
+    def _still_in_order(self, consumer: str, channels: Mapping[str, Mapping[int, int]]) -> Iterable[Any]:
+        """See ``InOrder``."""
+        raise NotImplementedError
 
     def _is_overtaken(self, except_for: Collection[str]) -> ColumnElement[bool]:
         raise NotImplementedError
@@ -561,8 +605,16 @@ class FailureList(Generic[Letter, Id]):
         detail = {"filter": wanted.given()}
         # Skip events that fail from now on. Otherwise replayed events that fail again would keep this loop running.
         which = freeze(wanted, self._db.now())
+
+        def move(letters: Sequence[Any]) -> Iterator[None]:
+            if letters:
+                unchanged = [letter for letter in letters if letter.id not in job.changed]
+                self._move(job, self._ids(letters), letters, unchanged, detail, which.failed_before)
+                yield
+
         unmatched = set(which.only_rows or ())
         position: ListCursor | None = None
+        postponed: list[int] = []
         while left > 0:
             size = min(BATCH, left)
             page = self.search(which, order=self._move_order, after=position, limit=size, only=self._movable(action))
@@ -570,14 +622,16 @@ class FailureList(Generic[Letter, Id]):
             if which.only_rows is not None:
                 letters = [letter for letter in letters if letter.id in which.only_rows]
                 unmatched.difference_update(letter.id for letter in letters)
-            if letters:
-                unchanged = [letter for letter in letters if letter.id not in job.changed]
-                self._move(job, self._ids(letters), letters, unchanged, detail, which.failed_before)
-                yield
+            # The letters that hold these back may be on a later page.
+            held = self._held_back(action, letters)
+            postponed += held
+            yield from move([letter for letter in letters if letter.id not in held])
             if page.next is None:
                 break
             left -= len(letters)
             position = page.next
+        for numbers in batched(sorted(postponed), BATCH):
+            yield from move(self.by_row_numbers(numbers))
         # Account for the letters that the operator has confirmed, but that no longer match.
         if which.only_rows is None and job.remaining:
             self._move(job, [], [], [], detail, None, _unnamed(Skip.UNMATCHED, job.remaining))
@@ -587,8 +641,12 @@ class FailureList(Generic[Letter, Id]):
             self._move(job, self._ids(gone), gone, [], detail, None, _unnamed(Skip.MISSING, len(numbers) - len(gone)))
             yield
 
-    def out_of_order(self) -> FailureList[Letter, Id]:
-        """Return this list, with a ``replay`` that consumers apply even after later events of the same channel."""
+    def _held_back(self, action: Action, letters: Sequence[Any]) -> set[int]:
+        """Return the row numbers that ``action`` would skip because of older letters. Consumers check that later."""
+        return set()
+
+    def out_of_order(self, only_rows: Collection[int] | None) -> FailureList[Letter, Id]:
+        """Return this list, with a ``replay`` that consumers apply regardless of the channel's other events."""
         raise ConfigurationError("only consumer dead letters can be replayed out of order")
 
     def _batches(self, action: Action, ids: Sequence[Id]) -> Iterable[Sequence[Id]]:
@@ -701,6 +759,8 @@ class FailureList(Generic[Letter, Id]):
             return Skip.DISCARDED
         if letter.status == Status.DEAD_LETTER:
             return Skip.DEAD
+        if letter.status == "COMPENSATED":
+            return Skip.COMPENSATED
         return Skip.REPLAYED if getattr(letter, "replays", 0) else Skip.FINISHED
 
     def explain_closed(self, action: Action, letters: Sequence[Any]) -> Counter[tuple[Skip, str]]:
@@ -805,9 +865,9 @@ class FailureList(Generic[Letter, Id]):
         if wanted.failed_before is not None:
             conditions.append(self._failed_at <= wanted.failed_before)
         if wanted.older_than is not None:
-            conditions.append(self._failed_at <= _time_ago(wanted, wanted.older_than))
+            conditions.append(self._aged_from <= _time_ago(wanted, wanted.older_than))
         if wanted.newer_than is not None:
-            conditions.append(self._failed_at >= _time_ago(wanted, wanted.newer_than))
+            conditions.append(self._aged_from >= _time_ago(wanted, wanted.newer_than))
         if isinstance(wanted, CauseFilter):
             if "last_error" not in c:
                 raise ConfigurationError("these events have no error; filter them by channel, type or age")

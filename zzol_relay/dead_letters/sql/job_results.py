@@ -17,7 +17,7 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import is_denied
 from zzol_relay.base.database.dialect import from_now
 from zzol_relay.base.database.failed_attempts import RETRYING, is_retrying, is_running
-from zzol_relay.base.database.job_items import Outcome, consumer_replay, outbox_replay
+from zzol_relay.base.database.job_items import STOPPED_BY, Outcome, consumer_replay, outbox_replay
 from zzol_relay.base.database.row_status import UNPUBLISHED, Status
 from zzol_relay.base.database.tables import key_of
 from zzol_relay.base.deployment.sql.instances import InstanceStore
@@ -48,7 +48,11 @@ class JobResults:
         self._db = database
         self._t = database.tables.job_item
         self._number = func.sum(self._t.c.letters).label("letters")
-        self._is_held = (self._t.c.outcome == Outcome.DECLINED.value) & (self._t.c.other_actor != "")
+        c = self._t.c
+        is_stored_as_shown = (c.outcome != Outcome.DECLINED.value) | (c.other_actor == "")
+        is_stopped = c.other_actor.startswith(STOPPED_BY)
+        shown = case((is_stored_as_shown, c.outcome), (is_stopped, Outcome.STOPPED.value), else_=Outcome.HELD.value)
+        self._shown = shown.label("shown")
 
     @property
     def why_unknown(self) -> str:
@@ -64,11 +68,11 @@ class JobResults:
         counted = select(c.outcome, self._number).where(c.job_id == job.id).group_by(c.outcome)
         totals = Counter({Outcome(outcome): int(number) for outcome, number in self._read_by_outcome(counted)})
         if totals[Outcome.DECLINED]:
-            # The index doesn't tell the two apart. Count both again, because the job may have moved on since.
-            counted = select(self._is_held.label("is_held"), self._number).group_by("is_held")
+            # The index doesn't tell these outcomes apart. Count them again, because the job may have moved on since.
+            counted = select(self._shown, self._number).group_by("shown")
             rows = self._read_by_outcome(counted.where(c.job_id == job.id, c.outcome == Outcome.DECLINED.value))
             del totals[Outcome.DECLINED]
-            totals.update({Outcome.HELD if is_held else Outcome.DECLINED: int(number) for is_held, number in rows})
+            totals.update({Outcome(outcome): int(number) for outcome, number in rows})
         return totals
 
     def skips(self, job: Job) -> Counter[tuple[Skip, str]]:
@@ -81,8 +85,7 @@ class JobResults:
     def groups(self, job: Job) -> list[JobItem]:
         """Count the letters by consumer, type, cause and outcome, largest group first."""
         c = self._t.c
-        shown = case((self._is_held, Outcome.HELD.value), else_=c.outcome).label("shown")
-        key = (c.consumer, c.event_type, c.cause, shown)
+        key = (c.consumer, c.event_type, c.cause, self._shown)
         counted = select(*key, self._number).where(c.job_id == job.id).group_by(*key)
         rows = self._db.read("jobs", counted.order_by(self._number.desc(), *key))
         return [
@@ -93,12 +96,13 @@ class JobResults:
     def items(self, job: Job, outcome: Outcome | None, *, offset: int = 0, limit: int) -> list[JobItem]:
         """Return a page of the items that name a letter, optionally only those with one outcome."""
         c = self._t.c
-        chosen = select(self._t).where(c.job_id == job.id, c.letter_id.is_not(None))
+        chosen = select(self._t, self._shown).where(c.job_id == job.id, c.letter_id.is_not(None))
         chosen = chosen.order_by(c.position).offset(offset).limit(limit)
         if outcome is None:
             return [_item(row) for row in self._db.read("jobs", chosen)]
-        has_outcome = self._is_held if outcome is Outcome.HELD else (c.outcome == outcome.value) & ~self._is_held
-        return [_item(row) for row in self._read_by_outcome(chosen.where(has_outcome))]
+        stored = Outcome.DECLINED if outcome in (Outcome.HELD, Outcome.STOPPED) else outcome
+        chosen = chosen.where(c.outcome == stored.value, self._shown == outcome.value)
+        return [_item(row) for row in self._read_by_outcome(chosen)]
 
     def rejections(self, items: Sequence[JobItem]) -> dict[tuple[str, uuid.UUID | None], str]:
         """Return the handlers' reasons by consumer and event ID. Only the inbox has them, as they may quote data."""
@@ -140,7 +144,7 @@ class JobResults:
     def _actions(self, *conditions: ColumnElement[bool]) -> list[PastAction]:
         c = self._t.c
         jobs = self._db.tables.job
-        chosen = select(self._t, jobs).where(jobs.c.id == c.job_id, *conditions)
+        chosen = select(self._t, self._shown, jobs).where(jobs.c.id == c.job_id, *conditions)
         chosen = chosen.order_by(c.created_at.desc()).limit(_MAX_ACTIONS_PER_EVENT)
         try:
             rows = self._db.read("jobs", chosen)
@@ -228,6 +232,6 @@ class JobResults:
 def _item(row: Row[Any]) -> JobItem:
     values = {field.name: getattr(row, field.name) for field in dataclasses.fields(JobItem)}
     values["event_id"] = uuid.UUID(bytes=bytes(row.event_id)) if row.event_id is not None else None
-    values["outcome"] = Outcome.HELD if row.outcome == Outcome.DECLINED and row.other_actor else Outcome(row.outcome)
+    values["outcome"] = Outcome(row.shown)
     values["reason"] = Skip(row.reason) if row.reason else None
     return JobItem(**values)

@@ -126,5 +126,6 @@ def _values(item: JobItem) -> dict[str, Any]:
     values = {name: getattr(item, name) for name in _ITEM_FIELDS}
     values["event_id"] = item.event_id.bytes if item.event_id else None
     values["outcome"] = item.outcome.value
-    values["reason"] = item.reason.value if item.reason else ""
+    reason = Skip.FINISHED if item.reason is Skip.COMPENSATED else item.reason
+    values["reason"] = reason.value if reason else ""
     return values

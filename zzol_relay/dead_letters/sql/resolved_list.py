@@ -34,7 +34,7 @@ class _Rows(ConsumerDeadLetterStore):
 class LettersByStatus:
     """The rows that have one of ``statuses``, and first became dead letters from ``since`` to just before ``until``.
 
-    This class deliberately offers no actions: a replay of these rows would revive discarded events.
+    Only read from ``store``: a replay of these rows would revive discarded events.
     """
 
     def __init__(
@@ -46,16 +46,16 @@ class LettersByStatus:
         since: datetime | None,
         until: datetime | None,
     ) -> None:
-        self._rows = _Rows(database, settings, statuses, since, until)
+        self.store = _Rows(database, settings, statuses, since, until)
 
     def count(self, wanted: DeadLetterFilter) -> int:
-        return self._rows.count(wanted).number
+        return self.store.count(wanted).number
 
     def list(self, wanted: DeadLetterFilter, *, limit: int, after: int) -> list[ConsumerDeadLetter]:
         """Return the matches that follow row number ``after``, sorted by consumer and then oldest first."""
-        position = self._rows.position(after) if after else None
+        position = self.store.position(after) if after else None
         # The index can't order rows of several statuses, so the database has to sort. Keep the payloads out of that.
-        page = self._rows.page(wanted, order="oldest", after=position, limit=limit)
+        page = self.store.page(wanted, order="oldest", after=position, limit=limit)
         ids = [letter.id for letter in page.letters]
-        found = self._rows.find(ids, payloads=True)
+        found = self.store.find(ids, payloads=True)
         return [found[id] for id in ids if id in found]

@@ -1,0 +1,54 @@
+"""Stopping a queued replay makes it a dead letter again."""
+
+import pytest
+from sqlalchemy import text
+
+from tests.support.consumers import add_replays, order, record, write
+from tests.support.outbox import add_consumer_dead_letter, column
+from tests.support.waiting import wait_until
+from zzol_relay import DeadLetterFilter, RetryLater
+from zzol_relay.app.internals import process_of
+from zzol_relay.dead_letters.sql.pending_replays import PendingReplayStore
+
+pytestmark = pytest.mark.usefixtures("relay_tables")
+
+ALL = DeadLetterFilter()
+
+
+def stop(relay):
+    return PendingReplayStore(process_of(relay).database, relay.settings).stop(ALL, "ann")
+
+
+def test_a_running_replay_is_left_alone(producer, engine):
+    for number in (1, 2):
+        add_consumer_dead_letter(engine, number, status="PENDING", replays=1)
+    with engine.begin() as consumer:
+        consumer.execute(text("SELECT id FROM zzol_inbox_dead_letter WHERE id = 1 FOR UPDATE"))
+        assert stop(producer) == 1
+    assert column(engine, "SELECT status FROM zzol_inbox_dead_letter ORDER BY id") == ["PENDING", "DEAD_LETTER"]
+
+
+def test_a_postponed_replay_leaves_the_retries_and_can_be_replayed_again(engine, effects, start_consumer):
+    errors = [KeyError("iban"), RetryLater("closed", after=3600)]
+
+    def handle(session, event):
+        if errors:
+            raise errors.pop(0)
+        write(session, event)
+
+    relay = start_consumer(handle, max_attempts=1)
+    record(relay, engine, [order("A", 1)])
+    wait_until(lambda: relay.consumer_dead_letters.replay(ALL))
+    wait_until(relay.retries.count)
+    wait_until(lambda: stop(relay))
+    assert (relay.retries.count(), relay.consumer_dead_letters.count()) == (0, 1)
+    relay.consumer_dead_letters.replay(ALL)
+    effects.wait_for(1)
+
+
+def test_a_replay_that_waits_for_its_rate_is_stopped(engine, service, start_task):
+    add_replays(engine, [("A", 1), ("B", 2)])
+    relay = start_task(rate="1/h")
+    wait_until(lambda: "DONE" in column(engine, "SELECT status FROM zzol_inbox_dead_letter"))
+    wait_until(lambda: stop(relay))
+    assert (len(service.calls), relay.consumer_dead_letters.count()) == (1, 1)
