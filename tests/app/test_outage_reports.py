@@ -171,6 +171,14 @@ def test_an_outage_is_open_until_the_last_process_sees_its_end():
     assert is_open == [False, False, True]
 
 
+def test_a_process_that_starts_into_an_outage_continues_it_if_nobody_saw_its_end():
+    before = Incident(100, 114, is_open=True)
+    after = Incident(127, 143, True, is_from_start=True)
+    assert merge_incidents([after, before]) == [Incident(100, 143, True)]
+    for apart in ([Incident(100, 114), after], [before, Incident(127, 143)], [before, after.shifted(600)]):
+        assert merge_incidents(apart) == apart
+
+
 def test_the_reports_of_several_processes_make_one_incident():
     first = [Incident(100, 103), Incident(101, 105), Incident(106, 106, True), Incident(140, 140, True)]
     later = [Incident(130, 132), Incident(500, 500, True), Incident(501, 501, True)]

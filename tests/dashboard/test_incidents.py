@@ -60,3 +60,22 @@ def test_a_cause_that_only_led_to_retries_has_its_message(engine, database, admi
     )
     page = words(admin.get("/history"))
     assert ("KeyError: iban" in page, "None became a dead letter" in page) == (True, True)
+
+
+def test_an_outage_across_a_restart_is_one_row_in_plain_words(engine, database, admin):
+    """A sample of the stored format, whose reports are in the rows of two hours."""
+    store = HistoryStore(database)
+    hour = int(store.now() // 3600)
+    at = hour * 3600
+    reports = {
+        hour - 1: f'[{at - 20}.0,{at - 6}.0,false,"OOM command not allowed. script: 5f0c",true,[],0,false]',
+        hour: f'[{at + 7}.0,{at + 23}.0,true,"timed out",false,["5f0c1e9a"],64,true]',
+    }
+    for each, report in reports.items():
+        store.replace(each, None, {})
+        progress = f'{{"hour":{each},"sources":{{}},"incidents":[{report}]}}'
+        update = "UPDATE zzol_relay_duty SET progress = :new WHERE name LIKE 'history:%' AND progress LIKE :old"
+        execute(engine, update, new=progress.encode(), old=f"%{each}%")
+    page = words(admin.get("/history"))
+    assert re.search("43 s It was out of memory.*Redis lost data The relay resent 64 recorded events", page)
+    assert "No process saw its end" not in page

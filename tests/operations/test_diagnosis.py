@@ -9,6 +9,7 @@ from tests.support.diagnosis import findings, instance, lag, overview
 from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.base.reporting.observers import AGE_BOUNDS, Counters
 from zzol_relay.operations.redis.diagnostics import RedisState
+from zzol_relay.operations.redis.rate_queues import RateQueue
 from zzol_relay.operations.statistics.trends import Trends, quantile
 from zzol_relay.recovery.losses.sql.reports import DataLoss, Repaired
 from zzol_relay.telemetry import Published
@@ -240,13 +241,25 @@ def test_the_advice_for_lag_names_what_the_events_wait_for(process, advice):
 
 
 def test_a_backlog_that_is_due_to_the_rate_is_no_stall():
-    limited = instance(rate_limited={"billing": "20/s"})
-    assert findings(redis=lag(1.0), instances=(limited,)) == []
-    (behind,) = findings(redis=lag(90.0), instances=(limited,))
+    """Not even if a call has failed."""
+    limited = instance(rate_limited={"billing": "20/s"}, failing=failing(1).counters["failing"])
+    queues = {"billing": RateQueue("20/s", 2400)}
+    assert findings(redis=lag(1.0), instances=(limited,), rate_queues=queues) == []
+    (behind,) = findings(redis=lag(90.0), instances=(limited,), rate_queues=queues)
     assert (behind.name, behind.level) == ("rate:billing", "notice")
-    assert "limited to 20/s" in behind.problem
-    (behind,) = findings(redis=lag(90.0), instances=(instance(rate_limited={"mail": "20/s"}),))
+    assert "2,400 calls waiting at 20/s, about 2 min left" in behind.problem
+    (behind,) = findings(redis=lag(90.0), instances=(instance(rate_limited={"mail": "20/s"}),), rate_queues=queues)
     assert (behind.name, behind.level) == ("lag:billing", "warning")
+
+
+def test_a_lag_during_an_outage_of_the_database_needs_no_more_processes():
+    _, behind = findings(redis=lag(90.0), instances=(), database_error="gone", overview=None)
+    assert behind.advice.startswith("Bring the database back")
+
+
+def test_a_finished_repair_comes_after_a_current_notice():
+    both = overview(retrying={"billing": 1}, backlog={"repaired": Repaired(LOSS.stream_keys, 7, 9.0)})
+    assert [each.name for each in findings(overview=both)] == ["retries", "repaired"]
 
 
 def test_ignored_entries_are_named_only_in_the_lag_of_their_consumer():

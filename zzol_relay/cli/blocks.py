@@ -74,6 +74,8 @@ def lift(context: typer.Context, user: User, channel: Channel = None, by: Actor 
     """Lift a block. The exit code is 1 if there is no such block."""
     with _blocks(context) as blocks:
         was_blocked = blocks.lift(user, channel, actor=by)
+        if was_blocked and (remaining := blocks.remaining(user, channel)):
+            print_note(remaining)
     print("lifted" if was_blocked else "there is no such block")
     if not was_blocked:
         raise typer.Exit(Exit.FAILED)

@@ -72,6 +72,13 @@ def report(relay: Relay, jobs: Sequence[Job], wait: float | None = None) -> int:
     return moved
 
 
+def report_rate_queues(relay: Relay, consumers: Collection[str]) -> None:
+    """Say which of these consumers have calls that wait for a ``rate``."""
+    for name, queue in process_of(relay).operator.parts.rate_queues().items() if consumers else ():
+        if name in consumers:
+            print_note(f"consumer {name} has {queue}.")
+
+
 def name_letters(letters: Sequence[Any]) -> str:
     """Return lines that name the first few letters, to put before a question."""
     lines = []
@@ -107,6 +114,8 @@ class _Waiter:
             if each[Outcome.HELD]:
                 self._report_held(job)
         if totals[Outcome.WAITING]:
+            awaited = {name for job in self._jobs for name in self._results.awaited_consumers(job)}
+            report_rate_queues(self._relay, awaited)
             print_note(
                 f"stopped waiting after {self._timeout:g} s. The remaining events stay queued."
                 " Run 'zzol-relay status' to see whether their consumer or worker is running."

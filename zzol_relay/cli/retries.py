@@ -12,7 +12,7 @@ from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.dead_letter_hints import explain_action
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.filters import InGroup, Limit, OfChannel, OfConsumer, OfType, WithError, refuse_empty_consumer
-from zzol_relay.cli.jobs import Wait, act, name_filter, name_letters, report
+from zzol_relay.cli.jobs import Wait, act, name_filter, name_letters, report, report_rate_queues
 from zzol_relay.cli.output import MAX_GROUPS, print_groups, print_json, print_note, print_table
 from zzol_relay.dead_letters.filters import DeadLetterFilter
 from zzol_relay.dead_letters.sql.failure_list import freeze
@@ -47,6 +47,7 @@ def list_(
     row_filter = DeadLetterFilter(consumer=consumer, channel=channel, type=type, error=error, group=group)
     with open_relay(options_of(context)) as relay:
         found = relay.retries.list(row_filter, limit=limit + 1)
+        report_rate_queues(relay, {each.consumer for each in found if each.consumer})
     if len(found) > limit:
         del found[limit:]
         print_note(f"more than {limit:,} retries match. Raise --limit, or run 'zzol-relay retries errors'.")

@@ -51,6 +51,7 @@ def explain_waits(parts: DashboardTools, settings: Settings, waiting: Sequence[J
     retries = [each for each in store.of_events(event_ids) if each.status == RETRYING and each.next_at > now]
     delayed = {(each.consumer, each.event_id): each for each in retries}
     delayed_in_channel = {(each.consumer, each.channel): each.sequence for each in retries}
+    queues = parts.rate_queues()
     explanations = {}
     for item in waiting:
         if item.event_id is None:
@@ -65,6 +66,8 @@ def explain_waits(parts: DashboardTools, settings: Settings, waiting: Sequence[J
             explanations[item.letter_id] = _describe_delay(retry)
         elif behind is not None:
             explanations[item.letter_id] = f"Waiting behind #{behind} in {item.channel}."
+        elif item.consumer in queues:
+            explanations[item.letter_id] = f"Consumer {item.consumer} has {queues[item.consumer]}."
     return explanations
 
 

@@ -104,7 +104,7 @@ class _BlockPages:
         fields = {"user": orjson.dumps(user).decode(), "channel": channel, "since": block.since.isoformat()}
         return self._site.render(
             request, "confirm_lift.html", viewer, block=block, address=f"/blocks/lift?{place}", fields=fields,
-            back=f"/blocks?{place}",
+            back=f"/blocks?{place}", remaining=await self._site.fetch(self._site.parts.blocks.remaining, user, channel),
         )  # fmt: skip
 
     async def lift(self, request: Request, viewer: Viewer, form: Form) -> Response:
@@ -143,6 +143,7 @@ class _BlockPages:
             request, "blocks.html", viewer, status=status, error=error, blocks=listed, total=total, user=wanted,
             first=first, page=_PAGE_SIZE, durations=[*_DURATIONS, _UNTIL_LIFTED], typed={} if done else values,
             done=done, target=target, channel=channel, block=done and await site.fetch(blocks.get, target, channel),
+            remaining=await site.fetch(blocks.remaining, target, channel) if done == "lift" else "",
         )  # fmt: skip
 
 

@@ -211,6 +211,8 @@ class ListPages:
         attempts = {}
         if self._kind == CONSUMERS:
             attempts = await fetch((await fetch(read_advisor, self._site)).attempts, page.letters)
+        queues = await fetch(self._site.parts.rate_queues) if self._kind in (RETRIES, QUEUED) else {}
+        queues = {each.consumer: queues[each.consumer] for each in page.letters if queues and each.consumer in queues}
         next_ = f"{page.next.id}@{page.next.key}" if page.next else None
         search = values.get("search") if text else None
         link = functools.partial(query.to_query_string, order=order, search=search)
@@ -224,7 +226,7 @@ class ListPages:
             next=link(after=next_) if next_ else None,
             more_matches=link(after=values.get("after"), offset=str(offset + _PAGE_SIZE)),
             tabs=tabs, elsewhere=elsewhere, attempts=attempts, event_id=parse_event_id(query.values["channel"]),
-            has_stopped="stopped" in values,
+            has_stopped="stopped" in values, rate_queues=queues, time_now=await fetch(store.now) if queues else None,
             other=link(order="newest" if order == "oldest" else "oldest"),
         )  # fmt: skip
 

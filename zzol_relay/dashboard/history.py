@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple
@@ -28,6 +29,18 @@ _MAX_LISTED_INCIDENTS = 50
 _MAX_REMEDIES = 200
 _ONGOING_SECONDS = 30.0
 """An open incident without a report for this long has lost the processes that watched it."""
+_PLAIN_REASONS = {
+    r"\bOOM\b": "It was out of memory.",
+    r"MISCONF": "It couldn't write to its disk.",
+    r"LOADING": "It was loading its data.",
+    r"READONLY|read.only": "It was read-only.",
+    r"NOAUTH|WRONGPASS|NOPERM|Access denied": "It refused the login or a command.",
+    r"Too many connections|max number of clients": "It had too many connections.",
+    r"[Tt]imed out|Timeout|no answer|not answer": "It didn't answer in time.",
+    r"Lost connection|gone away|closed the connection|Connection (closed|reset|lost)": "The connection was lost.",
+    r"Connection refused|Connect call failed|Can't connect|cannot be reached": "It couldn't be reached.",
+}
+"""What the drivers' errors mean, by pattern. The first match counts."""
 
 
 class _Totals(NamedTuple):
@@ -50,6 +63,7 @@ class _CauseRow(NamedTuple):
 
 class _IncidentRow(NamedTuple):
     incident: Incident
+    plain_reason: str
     is_ongoing: bool
     remedies: list[AuditEntry]
     """What operators did about the events that weren't resent automatically."""
@@ -105,12 +119,17 @@ class HistoryPage:
         return [
             _IncidentRow(
                 incident=each,
+                plain_reason=_plain_reason(each.reason),
                 is_ongoing=each.is_open and history.now - each.ended < _ONGOING_SECONDS,
                 remedies=[entry for entry in remedies if _loss_at(entry.at, incidents) is each],
                 needs_operator=unresolved is not None and _loss_at(unresolved.found_at, incidents) is each,
             )
             for each in incidents
         ]
+
+
+def _plain_reason(reason: str) -> str:
+    return next((text for pattern, text in _PLAIN_REASONS.items() if re.search(pattern, reason)), "")
 
 
 def _loss_at(moment: datetime, newest_first: Sequence[Incident]) -> Incident | None:

@@ -170,6 +170,7 @@ class ConsumerRow:
     processes: int = 0
     slow_calls: int = 0
     is_paused: bool = False
+    is_rate_limited: bool = False
     activities: list[Activity] = dataclasses.field(default_factory=list)
 
     @property
@@ -212,6 +213,7 @@ def consumer_rows(sample: Sample, heartbeat_interval: float) -> list[ConsumerRow
             row = rows.setdefault(name, ConsumerRow(name))
             row.processes += 1
             row.is_paused = any(pause.covers("consumer", name) for pause in sample.pauses)
+            row.is_rate_limited |= name in heartbeat.rate_limited
             if name in heartbeat.slow:
                 row.slow_calls += heartbeat.slow[name].count
             if name in heartbeat.activity:

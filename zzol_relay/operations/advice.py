@@ -29,7 +29,7 @@ from zzol_relay.dead_letters.sql.consumer_list import ConsumerDeadLetterStore
 from zzol_relay.dead_letters.sql.failure_list import FailureList
 from zzol_relay.dead_letters.sql.older_letters import OlderLetters, Selected
 from zzol_relay.dead_letters.sql.outbox_list import OutboxDeadLetterStore
-from zzol_relay.operations.compared_settings import consumers_that_apply_replays
+from zzol_relay.operations.compared_settings import consumers_that_apply_replays, rate_of
 from zzol_relay.operations.sql.retries import RetryStore
 
 Which = Sequence[Any] | DeadLetterFilter
@@ -244,6 +244,9 @@ class Advisor:
         only = store.by_row_numbers([each.id for each in store.selected(which, 1)]) if counts.total() == 1 else []
         if caution := self.caution({row.consumer for row in rows}, only[0].event_id if only else None):
             notes.append(caution)
+        for name in sorted({row.consumer for row in rows}) if action != "discard" else ():
+            if rate := max((rate_of(each, name) for each in self._heartbeats), default=""):
+                notes.append(f"Consumer {name} has a rate of {rate}, which these calls share with its other calls.")
         return notes
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection
 from datetime import UTC, datetime
 
 from zzol_relay.base.config.parsing.times import Moment
+from zzol_relay.base.plurals import quantity
 from zzol_relay.dead_letters.api import process_user
 from zzol_relay.hub.blocks.change import FOREVER, Change, checked_end, checked_key
 from zzol_relay.hub.sql.blocks import BlockStore
@@ -39,6 +40,14 @@ class Blocks:
         """Return the active block of exactly this user and channel, if there is one."""
         change = self._store.read(user, channel or "")
         return _block(change) if change and change.is_active else None
+
+    def remaining(self, user: str, channel: str | None) -> str:
+        """Say which other blocks keep the user out if this one is lifted, or return '' if none does."""
+        if channel:
+            is_blocked = self.get(user, None) is not None
+            return "The user is also blocked everywhere, and so still can't connect." if is_blocked else ""
+        others = self.page(user, count=1)[0] - (self.get(user, None) is not None)
+        return f"The user can connect again, but stays blocked in {quantity(others, 'channel')}." if others else ""
 
     def check(self, user: str, channel: str | None) -> tuple[str, str]:
         """Return the user and the channel as they would be stored, or raise ``ValueError``."""

@@ -49,6 +49,8 @@ MUST_AGREE: Mapping[Scope, tuple[str, ...]] = {
 - ``redis_url``, ``key_prefix``, ``shards`` and a consumer's ``versions`` have dedicated findings.
 """
 
+_NONE = "(none)"
+
 MAY_DIFFER = ("poller_delay", "claim_lease")
 """These settings are reported only to check that their sum is less than every process's ``dedup_window``."""
 
@@ -81,6 +83,12 @@ def consumers_that_apply_replays(heartbeats: Iterable[Heartbeat]) -> set[str]:
     return {name for name, _ in policies} - {name for name, policy in policies if policy != "apply"}
 
 
+def rate_of(heartbeat: Heartbeat, consumer: str) -> str:
+    """Return the consumer's ``rate`` in this process, or '' if it has none."""
+    rate = str(heartbeat.settings.get(f"consumers.{consumer}.rate", _NONE))
+    return "" if rate == _NONE else rate
+
+
 def _option(consumer: Consumer, name: str, settings: Settings) -> Any:
     if name == "stream":
         return consumer.stream.name
@@ -88,9 +96,9 @@ def _option(consumer: Consumer, name: str, settings: Settings) -> Any:
         # With unknown="leave", the types may differ: this process leaves unknown types for another one to handle.
         return None if consumer.unknown == "leave" else ", ".join(sorted(consumer.types or [ALL_TYPES]))
     if name == "on_give_up":
-        return "(none)" if consumer.on_give_up is None else f"compensates={consumer.compensates}"
+        return _NONE if consumer.on_give_up is None else f"compensates={consumer.compensates}"
     if name == "rate":
-        return consumer.rate or "(none)"
+        return consumer.rate or _NONE
     if name in ("retry_delay", "retry_delay_max"):
         return getattr(settings, name)
     return getattr(consumer, name, None) or getattr(settings, name)

@@ -36,6 +36,10 @@ _RETRY_SECONDS = 2.0
 """How long a loop may take to fail again once its backoff has ended."""
 _SAME_LOSS_SECONDS = 60.0
 """Each shard's loss is noticed separately, by several parts of every process. Reports within this time count as one."""
+_STARTING_SECONDS = 15.0
+"""An outage that a process notices this soon after its start may have begun earlier."""
+_RESTART_SECONDS = 600.0
+"""Such an outage continues an earlier one whose end nobody saw, if no process ran for at most this long."""
 _JOIN_SECONDS = 0.25
 """Long enough for an idle thread to end. Shutdown doesn't wait for a ping to a stalled server."""
 _CLOCK_SECONDS = 1.0
@@ -64,6 +68,8 @@ class Incident(msgspec.Struct, frozen=True, array_like=True):
     epochs: frozenset[str] = frozenset()
     """The beginnings of the IDs of the epochs that the loss started. They identify it, whenever it is noticed."""
     resent: int = 0
+    is_from_start: bool = False
+    """The process had only just started at ``began``."""
 
     @property
     def is_only_a_loss(self) -> bool:
@@ -71,6 +77,12 @@ class Incident(msgspec.Struct, frozen=True, array_like=True):
 
     def shifted(self, seconds: float) -> Incident:
         return msgspec.structs.replace(self, began=self.began + seconds, ended=self.ended + seconds)
+
+    def is_continued_by(self, later: Incident) -> bool:
+        gap = later.began - self.ended
+        if self.is_open and later.is_from_start:
+            return gap <= _RESTART_SECONDS
+        return gap <= (_SAME_LOSS_SECONDS if later.is_only_a_loss else _SETTLE_SECONDS)
 
     def including(self, later: Incident) -> Incident:
         """Return this incident, completed by a later report of it."""
@@ -87,6 +99,7 @@ class Incident(msgspec.Struct, frozen=True, array_like=True):
             is_open=is_open,
             epochs=frozenset(sorted(self.epochs | later.epochs)[:_MAX_EPOCHS]),
             resent=self.resent + later.resent,
+            is_from_start=self.is_from_start,
         )
 
 
@@ -101,7 +114,7 @@ def merge_incidents(incidents: Iterable[Incident]) -> list[Incident]:
     by_kind: dict[type[Incident], list[Incident]] = {}
     for each in sorted(incidents, key=_times):
         merged = by_kind.setdefault(type(each), [])
-        if merged and each.began - merged[-1].ended <= (_SAME_LOSS_SECONDS if each.is_only_a_loss else _SETTLE_SECONDS):
+        if merged and merged[-1].is_continued_by(each):
             merged[-1] = merged[-1].including(each)
         else:
             merged.append(each)
@@ -159,6 +172,11 @@ class Outages:
         self._open_circuits = 0
         self._warned_of_loss_at = -math.inf
         self._incidents: list[Incident] = []
+        self.start()
+
+    def start(self) -> None:
+        """Note that the relay begins to use the servers."""
+        self._started_at = time.monotonic()
 
     def __call__(self, event: TelemetryEvent) -> None:
         if type(event) not in _OBSERVED:
@@ -258,6 +276,8 @@ class Outages:
         return is_news
 
     def _keep(self, incident: Incident) -> None:
+        is_from_start = incident.began - self._started_at < _STARTING_SECONDS
+        incident = msgspec.structs.replace(incident, is_from_start=is_from_start)
         self._incidents = merge_incidents([*self._incidents, incident])[-_MAX_INCIDENTS:]
 
     def _ping_until_up(self, server: _Server, stopping: threading.Event) -> None:

@@ -78,12 +78,12 @@ def checked_key(user: User, channel: str | None) -> tuple[str, str]:
         raise ValueError("name a user")
     if channel is None:
         return name, ""
+    if isinstance(channel, str) and not channel.partition(":")[2]:
+        raise ValueError(f"write the channel as stream:key, such as room:ABCD, not {channel!r}")
     try:
         validate_channel(channel)
     except InvalidEventError as error:
         raise ValueError(str(error)) from None
-    if ":" not in channel:
-        raise ValueError(f"write the channel as stream:key, such as room:ABCD, not {channel!r}")
     if channel.endswith(":*"):
         raise ValueError("a block has no wildcards; name one channel, or none to block the user everywhere")
     return name, channel

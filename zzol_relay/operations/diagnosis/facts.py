@@ -11,6 +11,7 @@ from zzol_relay.base.deployment.sql.heartbeat import Declared
 from zzol_relay.operations.diagnosis import is_silent
 from zzol_relay.operations.diagnosis.disagreements import deployment_settings
 from zzol_relay.operations.redis.diagnostics import RedisState
+from zzol_relay.operations.redis.rate_queues import RateQueue
 from zzol_relay.operations.results import Backlog
 from zzol_relay.operations.sql.statistics import Overview
 
@@ -42,6 +43,11 @@ class Facts:
 
     def is_paused(self, consumer: str) -> bool:
         return any(pause.covers("consumer", consumer) for pause in self.sample.pauses)
+
+    def limiting_rate(self, consumer: str) -> RateQueue | None:
+        """Return the consumer's backlog if its calls are currently waiting for its ``rate``."""
+        is_limited = any(consumer in each.rate_limited for each in self.heartbeats)
+        return self.sample.rate_queues.get(consumer) if is_limited else None
 
     def waiting(self, why: Wait) -> dict[str, list[WaitingEvent]]:
         """Group the waiting events by consumer. The event that has waited longest comes first."""
