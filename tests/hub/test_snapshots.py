@@ -1,7 +1,6 @@
 """A snapshot and the events after it contain each change once."""
 
 import asyncio
-import itertools
 import threading
 from datetime import timedelta
 from types import SimpleNamespace
@@ -189,17 +188,13 @@ async def test_the_snapshot_of_a_consumer(direct, engine, make_relay, redis_clie
 
 
 @pytest.fixture
-def consumer_name():
-    return ""
-
-
-@pytest.fixture
-def scorer(engine, relay_tables, make_relay, redis_client, monkeypatch, consumer_name):
+def scorer(engine, relay_tables, make_relay, redis_client, monkeypatch):
     """A relay whose consumer defers ignored events for ever, and never finishes the others."""
     monkeypatch.setattr("zzol_relay.consumers.scheduling.deferred_lanes.DEFER_SECONDS", 3600)
+    monkeypatch.setattr("zzol_relay.hub.redis.consumer_progress._OVERDUE_MS", 3_600_000)
 
     def declare(**options):
-        relay = make_relay(engine, [Stream(name="room", groups=True)], start=False, consumer_name=consumer_name)
+        relay = make_relay(engine, [Stream(name="room", groups=True)], start=False)
 
         @relay.consumer("scores", stream="room", **options)
         def keep(session, event):
@@ -213,10 +208,13 @@ def scorer(engine, relay_tables, make_relay, redis_client, monkeypatch, consumer
         sent.append(data)
         wait_until(lambda: [each["entries-read"] for each in redis_client.xinfo_groups(key("A"))] == [len(sent)])
 
+    async def position():
+        return (await relay.snapshot("room:A", lambda session: [], consumer="scores")).sequence
+
     sent = []
     with declare(types=["scored"]) as relay:
         process_of(relay).beat()
-        yield SimpleNamespace(send=send, declare=declare)
+        yield SimpleNamespace(send=send, declare=declare, position=position)
 
 
 @pytest.mark.extended
@@ -250,84 +248,52 @@ async def test_a_newcomer_gets_no_event_that_the_consumer_ignores(direct, size, 
 )
 async def test_an_event_is_skipped_only_if_every_process_ignores_it(options, sequence, scorer):
     scorer.send("room:A", "chat", 1)
-    other = scorer.declare(**options)
-    process_of(other).beat()
-    assert (await other.snapshot("room:A", lambda session: [], consumer="scores")).sequence == sequence
+    assert await scorer.position() == 1
+    scorer.declare(**options).start()
+    assert await scorer.position() == sequence
 
 
-@pytest.fixture
-async def joins(scorer, engine, monkeypatch):
-    """Takes snapshots after one ignored event. ``readings`` has the number of rows of each query for heartbeats."""
-    clock = SimpleNamespace(monotonic=itertools.count(step=0.01).__next__)
-    monkeypatch.setattr("zzol_relay.hub.sql.consumer_types.time", clock, raising=False)
-    scorer.send("room:A", "chat", 1)
-    relay = scorer.declare()
-    readings = []
+@pytest.mark.extended
+@ON_ONE_DATABASE
+async def test_snapshots_share_their_queries_but_not_for_a_new_type(scorer, engine, monkeypatch):
+    monkeypatch.setattr("zzol_relay.base.deployment.sql.announcements.REUSE_SECONDS", 3600)
+    queries = []
 
     @event.listens_for(engine, "after_cursor_execute")
     def count(connection, cursor, statement, *rest):
-        if "relay_instance" in statement and statement.startswith("SELECT"):
-            readings.append(cursor.rowcount)
+        if "relay_duty" in statement:
+            queries.append(statement)
 
-    async def take(count=1):
-        return [(await relay.snapshot("room:A", lambda session: [], consumer="scores")).sequence for _ in range(count)]
-
-    return SimpleNamespace(take=take, readings=readings)
+    scorer.send("room:A", "chat", 1)
+    assert [await scorer.position() for _ in range(10)] == [1] * 10
+    assert len(queries) == 1
+    process_of(scorer.declare(types=["scored", "bonus"])).start(may_wait=True)
+    scorer.send("room:A", "bonus", 2)
+    assert await scorer.position() == 1
 
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-async def test_snapshots_share_the_heartbeats_and_read_silent_ones_once(joins, engine, relay_tables):
+async def test_an_event_that_its_reader_has_abandoned_is_not_skipped(scorer, redis_client, monkeypatch):
+    """A killed process leaves such events behind, and its successor may handle more types."""
+    monkeypatch.setattr("zzol_relay.hub.redis.consumer_progress._OVERDUE_MS", 20_000)
+    scorer.send("room:A", "chat", 1)
+    assert await scorer.position() == 1
+    (entry,) = redis_client.xpending_range(key("A"), "scores", "-", "+", 1)
+    redis_client.xclaim(key("A"), "scores", entry["consumer"], 0, [entry["message_id"]], idle=21_000, justid=True)
+    assert await scorer.position() == 0
+
+
+@pytest.mark.extended
+@ON_ONE_DATABASE
+@pytest.mark.parametrize(("silent_minutes", "sequence"), [(0, 0), (10, 1)])
+async def test_a_process_of_release_2_1_may_handle_every_type(silent_minutes, sequence, scorer, engine, relay_tables):
     with engine.begin() as connection:
         row = connection.execute(relay_tables.instance.select()).one()._asdict()
-        row["beat_at"] -= timedelta(minutes=10)
-        connection.execute(relay_tables.instance.insert(), [row | {"instance_id": bytes([n]) * 16} for n in range(50)])
-    joins.readings.clear()
-    assert await joins.take(40) == [1] * 40
-    assert set(joins.readings[1:]) == {1}
-    assert len(joins.readings) <= 8
-
-
-@pytest.mark.extended
-@ON_ONE_DATABASE
-@pytest.mark.parametrize(("types", "sequence"), [(["chat"], 0), (["won"], 1)])
-@pytest.mark.parametrize("beats_first", [True, False])
-async def test_the_types_of_a_new_member_count_at_once(types, sequence, beats_first, joins, scorer, redis_client):
-    assert await joins.take(16) == [1] * 16
-    members = f"{key('A')}:group:scores:members"
-    ((_, lease_end),) = redis_client.zrange(members, 0, -1, withscores=True)
-    # This token sorts last, so the shard stays with its reader.
-    redis_client.zadd(members, {"z-auto": lease_end + 50_000})
-    if not beats_first:
-        assert await joins.take() == [0]
-    process_of(scorer.declare(types=types)).beat()
-    assert await joins.take() == [sequence]
-
-
-@pytest.mark.extended
-@ON_ONE_DATABASE
-@pytest.mark.parametrize("consumer_name", ["fixed", "web:1"])
-async def test_the_types_of_a_process_that_waits_for_its_name_count_at_once(joins, scorer):
-    assert await joins.take(16) == [1] * 16
-    with scorer.declare(types=["chat"]) as successor:
-        process_of(successor).beat()
-        assert await joins.take() == [0]
-
-
-@pytest.mark.extended
-@ON_ONE_DATABASE
-async def test_a_user_who_cannot_read_the_members_reads_the_heartbeats_each_time(
-    scorer, engine, make_relay, redis_server, redis_client, request
-):
-    redis_client.execute_command("ACL", "SETUSER", "joins", "on", ">secret", "~*", "+@all", "-zrange")
-    request.addfinalizer(lambda: redis_client.acl_deluser("joins"))
-    url = redis_server.url.replace("://", "://joins:secret@")
-    relay = make_relay(engine, [Stream(name="room", groups=True)], redis_url=url, start=False)
+        row["beat_at"] -= timedelta(minutes=silent_minutes)
+        connection.execute(relay_tables.instance.insert(), row | {"instance_id": bytes(16), "version": "2.1.0"})
     scorer.send("room:A", "chat", 1)
-    for _ in range(10):
-        assert (await relay.snapshot("room:A", lambda session: [], consumer="scores")).sequence == 1
-    process_of(scorer.declare()).beat()
-    assert (await relay.snapshot("room:A", lambda session: [], consumer="scores")).sequence == 0
+    assert await scorer.position() == sequence
 
 
 @pytest.mark.extended
@@ -352,7 +318,7 @@ async def test_the_application_may_switch_to_another_schema(scorer):
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-async def test_a_user_who_cannot_read_heartbeats_skips_nothing(scorer, engine, relay_tables, make_relay):
+async def test_a_user_who_cannot_read_the_announcements_skips_nothing(scorer, engine, relay_tables, make_relay):
     url = create_user(engine, "INSERT")
     for table in (relay_tables.channel, relay_tables.checkpoint):
         execute(engine, f"GRANT SELECT ON {table.name} TO '{url.username}'@'127.0.0.1'")

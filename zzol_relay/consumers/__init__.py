@@ -30,7 +30,8 @@ Supporting modules:
 - ``failures``: retries, dead letters and replays.
 - ``data_loss``: recovers after the database or Redis has lost data. On a first reading, skip this package, the calls to
   ``safeguards``, and anything that mentions a shard's generation.
-- ``group_creation``: creates a missing consumer group.
+- ``announcer``: stores the declarations, so that an event can wait for a newer version of the application.
+- ``group_creation``: creates a missing consumer group, unless its consumer is an existing one under a new name.
 - ``combiner``: lets concurrent failures and retries share their transactions.
 - ``restarts``: restarts a loop that has failed.
 - ``monitoring``: timings, spans and warnings.

@@ -38,8 +38,8 @@ class ConsumerContext:
 
     None under ``run_consumers``, which publishes nothing until the groups exist.
     """
-    neighbours: frozenset[str] = frozenset()
-    """The names of this relay's consumers of the same stream."""
+    neighbours: Callable[[], set[str]] = set
+    """Returns the names of the stream's consumers that this process declares, whether or not it runs them."""
     outage_tracker: OutageTracker = dataclasses.field(default_factory=OutageTracker)
     """Tracks the relay's own database connections, which handlers don't use."""
     schemas: Mapping[str | None, str | None] | None = None

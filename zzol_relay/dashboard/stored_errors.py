@@ -5,7 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from zzol_relay.base.database.failed_attempts import BACKEND_OUTAGE, WAITS_FOR_RELEASE, WAITS_FOR_VERSION, Wait
+from zzol_relay.base.database.failed_attempts import (
+    BACKEND_OUTAGE,
+    WAITS_FOR_RELEASE,
+    WAITS_FOR_TYPE,
+    WAITS_FOR_VERSION,
+    Wait,
+)
 from zzol_relay.base.matched_texts import OLDER_THAN_OUTBOX, REPLAY_DECLINED
 
 
@@ -27,6 +33,11 @@ _EXPLANATIONS = (
         WAITS_FOR_VERSION,
         "The event's version is newer than the consumer's versions option allows. It waits, without using up attempts,"
         " until you deploy a version of your application that handles it.",
+    ),
+    Explanation(
+        WAITS_FOR_TYPE,
+        "Only a newer version of your application handles this event's type. The event waits, without using up"
+        " attempts, until that version takes over, or until a minute after its last process has stopped.",
     ),
     Explanation(
         BACKEND_OUTAGE.strip(" ()"),

@@ -14,7 +14,7 @@ from __future__ import annotations
 import functools
 import inspect
 import time
-from collections.abc import AsyncIterable, Callable, Sequence
+from collections.abc import AsyncIterable, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, aclosing, closing
 from typing import Any, TypeVar, cast
 
@@ -31,15 +31,16 @@ from zzol_relay.base.database.connections.application.pools import protect_pool
 from zzol_relay.base.database.connections.application.tcp_limits import checking_out, prepare_pool
 from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.base.database.tables import Tables
+from zzol_relay.base.deployment.sql.announcements import TypeCache
 from zzol_relay.base.errors import ConfigurationError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.connections.async_client import AsyncClient
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.keys import key_among
-from zzol_relay.hub.redis.consumer_progress import read_entries, read_members, read_progress
+from zzol_relay.hub.redis.consumer_progress import read_entries, read_progress
 from zzol_relay.hub.redis.history import id_before
 from zzol_relay.hub.rooms.snapshot import RecordedSnapshot
-from zzol_relay.hub.sql.consumer_types import ConsumerTypes, HandledTypes
+from zzol_relay.hub.sql.consumer_types import read_declarations
 from zzol_relay.hub.sql.snapshots import Reading, read_at_one_moment
 
 T = TypeVar("T")
@@ -56,7 +57,7 @@ class Snapshots:
         self._settings = settings
         self._share = share
         self._threads = ThreadPool("snapshot", _THREADS)
-        self._types = ConsumerTypes(tables, settings.heartbeat_interval)
+        self._types: dict[tuple[str, str], TypeCache] = {}
 
     async def take(
         self, keys: Sequence[str], channel: str, read: Callable[[Any], Any], consumer: str | None
@@ -77,31 +78,19 @@ class Snapshots:
         # every entry that Redis reported as acknowledged.
         with self._redis(key) as client:
             progress = await read_progress(client, key, consumer)
-            membership = None
-            if progress.pending:
-                membership = self._types.observe(key, consumer, await read_members(client, key, consumer))
 
-        def read_with_types(connection: Connection) -> tuple[Reading, HandledTypes | None]:
-            types = None
-
-            def read_types_first(session: Session) -> Any:
-                """Read the handled event types before calling ``read``, which may switch to another schema."""
-                nonlocal types
-                if membership is not None:
-                    types = self._types.read(connection, membership)
-                return read(session)
-
-            reading = read_at_one_moment(connection, self._tables, channel, consumer, read_types_first)
-            return reading, None if _is_up_to_date(reading) else types
-
-        reading, types = await self._with_connection(read_with_types)
+        reading = await self._with_connection(read_all)
         state = reading.state if isinstance(reading.state, hubs.Snapshot) else hubs.Snapshot(reading.state)
         entry_id = max(progress.acknowledged, state.id or "0-0", key=entry_order)
-        if types is not None:
+        if progress.pending and not _is_up_to_date(reading):
+
+            async def is_ignored(entry: Entry) -> bool:
+                return entry.id not in progress.overdue and not await self._may_handle(channel, consumer, entry.type)
+
             later = [each for each in progress.pending if entry_order(each) > entry_order(entry_id)]
             with self._redis(key) as client:
                 async with aclosing(read_entries(client, key, later)) as entries:
-                    needed, handled = await _skip_ignored(entries, channel, types, reading.handled)
+                    needed, handled = await _skip_ignored(entries, channel, is_ignored, reading.handled)
             reading = reading._replace(handled=handled)
             entry_id = max(entry_id, id_before(needed) if needed else progress.until, key=entry_order)
         # A consumer that is ahead of the outbox got its number from a direct event, so the number covers those too.
@@ -111,6 +100,13 @@ class Snapshots:
         return RecordedSnapshot.read_at(
             began, state.data, None if _is_up_to_date(reading) else entry_id, reading.handled
         )
+
+    async def _may_handle(self, channel: str, consumer: str, type_: str) -> bool:
+        stream = channel.partition(":")[0]
+        read = functools.partial(read_declarations, tables=self._tables, stream=stream, consumer=consumer)
+        types = self._types.setdefault((stream, consumer), TypeCache(read))
+        cached = types.cached(type_)
+        return await self._with_connection(lambda each: types.load(each, type_)) if cached is None else cached
 
     def _read_state(self, read: Callable[[Any], Any], session: Session) -> Any:
         state = read(session)
@@ -157,7 +153,7 @@ def _is_up_to_date(reading: Reading) -> bool:
 
 
 async def _skip_ignored(
-    pending: AsyncIterable[Entry], channel: str, types: HandledTypes, handled: int
+    pending: AsyncIterable[Entry], channel: str, is_ignored: Callable[[Entry], Awaitable[bool]], handled: int
 ) -> tuple[str | None, int]:
     """Skip the channel's leading entries that the consumer ignores or has already handled.
 
@@ -172,7 +168,7 @@ async def _skip_ignored(
         if sequence is not None and sequence <= handled and not entry.replayed:
             continue
         follows_gap = sequence is not None and sequence > handled + 1
-        if follows_gap or not types.ignores(entry.type):
+        if follows_gap or not await is_ignored(entry):
             return entry.id, handled
         handled = max(handled, sequence or 0)
     return None, handled

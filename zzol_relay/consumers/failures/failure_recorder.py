@@ -14,9 +14,8 @@ from zzol_relay.base.database.connections.errors import is_outage, log_failure
 from zzol_relay.base.database.failed_attempts import (
     BACKEND_OUTAGE,
     FREE_ERRORS,
+    RELEASE_WAITS,
     USED_ATTEMPT,
-    WAITS_FOR_RELEASE,
-    WAITS_FOR_VERSION,
     CallHistory,
     FailedAttempt,
     Success,
@@ -233,8 +232,7 @@ class FailureRecorder:
     def report(self, received: Received, error: Exception) -> ErrorReport:
         """Describe the error, with the event's data redacted."""
         # Don't redact a wait for a release: it contains no payload, and the discard operation matches its text.
-        reasons = (WAITS_FOR_RELEASE, WAITS_FOR_VERSION)
-        waits_for_release = isinstance(error, RetryLater) and safe_str(error).startswith(reasons)
+        waits_for_release = isinstance(error, RetryLater) and safe_str(error).startswith(RELEASE_WAITS)
         data = None if waits_for_release else self.data(received)
         report = report_error(error, data, self._consumer.package, self._consumer.target.function)
         if not isinstance(error, RetryLater):

@@ -8,7 +8,8 @@ from sqlalchemy import Connection, delete, func, select
 
 from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.dialect import utc_now
+from zzol_relay.base.database.dialect import seconds_since, utc_now
+from zzol_relay.base.deployment.sql.announcements import COUNTS_SECONDS, read_announcements
 from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.consumers.sql.bookmarks import read_bookmarks
@@ -58,6 +59,22 @@ class GroupStore:
         running = [each for each in InstanceStore(self._db).all() if not each.is_silent(heartbeat_interval)]
         declared = (item for each in running for item in each.heartbeat.declared.consumers.items())
         return {name for name, consumer in declared if consumer.stream == self._stream}
+
+    def consumers_with(self, handler: str) -> set[str]:
+        """Return the stream's consumers that have this handler function, or had it when they last ran."""
+        found = self._db.run_autocommit("groups", lambda each: read_announcements(each, self._db.tables, self._stream))
+        ages: dict[str, float] = {}
+        for declaration, _, age in found:
+            ages[declaration.name] = min(age, ages.get(declaration.name, age))
+        current = (each for each, _, age in found if age < ages[each.name] + COUNTS_SECONDS)
+        return {each.name for each in current if each.handler == handler}
+
+    def seconds_paused(self) -> float:
+        """Return how long an operator has been pausing the stream, or 0."""
+        c = self._db.tables.pause.c
+        covers = (c.kind == "all") | ((c.kind == "stream") & (c.name == self._stream))
+        ((seconds,),) = self._db.read("groups", select(func.max(seconds_since(c.since))).where(covers))
+        return float(seconds or 0)
 
     def _record(self, consumer: str, channel: str, entry_id: str) -> None:
         t = self._t

@@ -5,9 +5,6 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Sequence
 from typing import NamedTuple
 
-from redis.exceptions import ResponseError
-
-from zzol_relay.base.errors import BrokerError
 from zzol_relay.base.redis.connections.async_client import AsyncClient
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.info import group_infos
@@ -16,13 +13,19 @@ from zzol_relay.hub.redis.history import id_before
 _MAX_PENDING_ENTRIES = 300
 """Enough for the 100 ignored entries that a consumer may defer, plus handled entries awaiting acknowledgment."""
 _CHUNK_ENTRIES = 50
+_OVERDUE_MS = 3000
+"""A running consumer acknowledges an ignored entry well within this time."""
 
 
 class Progress(NamedTuple):
-    """The consumer has acknowledged every entry up to the ID ``until``, except for the ``pending`` ones."""
+    """The consumer has acknowledged every entry up to the ID ``until``, except for the ``pending`` ones.
+
+    The process that has read the ``overdue`` ones may have been killed, and its successor may handle other types.
+    """
 
     until: str
     pending: Sequence[str] = ()
+    overdue: frozenset[str] = frozenset()
 
     @property
     def acknowledged(self) -> str:
@@ -38,21 +41,8 @@ async def read_progress(client: AsyncClient, key: str, consumer: str) -> Progres
     (rows,) = await client.run(("XPENDING", key, consumer, "-", group.last_read, _MAX_PENDING_ENTRIES))
     pending = [row[0].decode() for row in rows]
     is_complete = len(pending) < _MAX_PENDING_ENTRIES
-    return Progress(group.last_read if is_complete else pending[-1], pending)
-
-
-async def read_members(client: AsyncClient, key: str, consumer: str) -> frozenset[bytes] | None:
-    """Return the tokens of the consumer's processes that may read the shard (see ``shard_lease.lua``).
-
-    Return None if Redis rejects the query.
-    """
-    try:
-        (tokens,) = await client.run(("ZRANGE", f"{key}:group:{consumer}:members", 0, -1))
-    except BrokerError as error:
-        if isinstance(error.__cause__, ResponseError):
-            return None
-        raise
-    return frozenset(tokens)
+    overdue = frozenset(id_.decode() for id_, _, idle_ms, _ in rows if idle_ms > _OVERDUE_MS)
+    return Progress(group.last_read if is_complete else pending[-1], pending, overdue)
 
 
 async def read_entries(client: AsyncClient, key: str, ids: Sequence[str]) -> AsyncGenerator[Entry, None]:

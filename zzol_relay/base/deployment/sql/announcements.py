@@ -1,0 +1,127 @@
+"""The consumer declarations that processes have announced, each stored once in a ``relay_duty`` row.
+
+``last_run_at`` is the declaration's *date*, the time of its first announcement. ``lease_until`` is the time of its
+latest one, which every heartbeat repeats. The dates tell two versions of an application apart during a rolling deploy.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Callable, Collection, Sequence
+from datetime import datetime
+from typing import NamedTuple
+
+import msgspec
+from sqlalchemy import Connection, case, select, update
+
+from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.database.dialect import from_now, seconds_since, utc_now
+from zzol_relay.base.database.tables import Tables
+
+COUNTS_SECONDS = 65.0
+"""How long a declaration counts after its latest announcement: until the next heartbeat, and then for a minute."""
+REMEMBERED_SECONDS = 7 * 86_400.0
+"""A declaration that returns within this time keeps its date, so that a rollback doesn't make it the newest."""
+REUSE_SECONDS = 0.5
+"""How long ``TypeCache`` reuses an answer."""
+OWN_SCHEMA = {"schema_translate_map": None}
+"""The execution options for reading on the application's connection, which may be mapped to a tenant's schema."""
+
+
+class Declaration(msgspec.Struct, frozen=True):
+    """A consumer as one version of an application declares it. Any change to the encoding makes it a new version."""
+
+    name: str
+    stream: str
+    types: tuple[str, ...] | None = None
+    leaves_unknown: bool = False
+    handler: str = ""
+    """The qualified name of its function, or '' unless that is defined at a module's top level."""
+
+    def handles(self, type_: str) -> bool:
+        return self.types is None or type_ in self.types
+
+
+class Announcement(NamedTuple):
+    """A stored declaration. ``age`` is the number of seconds since its latest announcement."""
+
+    declaration: Declaration
+    date: datetime
+    age: float
+
+
+def announce(database: Database, declarations: Collection[Declaration]) -> None:
+    """Store the declarations, or renew them with one statement. Database errors propagate."""
+    t = database.tables.lease
+    encoded = [(each.stream, msgspec.json.encode(each)) for each in declarations]
+    rows = {_row_prefix(stream) + hashlib.sha256(json).hexdigest()[:14]: json for stream, json in encoded}
+    date = case((t.c.lease_until < from_now(-REMEMBERED_SECONDS), utc_now()), else_=t.c.last_run_at)
+    # MySQL assigns from left to right, and the date depends on the previous ``lease_until``.
+    renew = update(t).where(t.c.name.in_(rows)).ordered_values(("last_run_at", date), ("lease_until", utc_now()))
+
+    def work(connection: Connection) -> None:
+        if connection.execute(renew).rowcount < len(rows):
+            insert = t.insert().prefix_with("OR IGNORE" if database.is_sqlite else "IGNORE")
+            for name, json in rows.items():
+                connection.execute(
+                    insert.values(name=name, progress=json, last_run_at=utc_now(), lease_until=utc_now())
+                )
+
+    database.run_autocommit("announce", work)
+
+
+def read_announcements(
+    connection: Connection, tables: Tables, stream: str, max_age: float | None = None
+) -> list[Announcement]:
+    """Read the declarations of a stream's consumers, optionally only those from the last ``max_age`` seconds."""
+    c = tables.lease.c
+    age = seconds_since(c.lease_until)
+    chosen = select(c.progress, c.last_run_at, age.label("age")).where(c.name.like(f"{_row_prefix(stream)}%"))
+    rows = connection.execute(chosen if max_age is None else chosen.where(age < max_age), execution_options=OWN_SCHEMA)
+    return [
+        Announcement(msgspec.json.decode(row.progress, type=Declaration), row.last_run_at, float(row.age))
+        for row in rows
+    ]
+
+
+def _row_prefix(stream: str) -> str:
+    return f"consumer:{hashlib.sha256(stream.encode()).hexdigest()[:9]}"
+
+
+class _Reading(NamedTuple):
+    declarations: Sequence[Declaration] = ()
+    expires_at: float = 0.0
+    asked_types: frozenset[str] = frozenset()
+
+
+class TypeCache:
+    """Tells whether any of the declarations that ``read`` returns has an event's type. Thread-safe.
+
+    A process announces a type before it records it, so a query that begins after an event has arrived finds every
+    declaration that matters to it. An answer is therefore reused only for a type that has just occurred, and was thus
+    in use before any announcement that the answer lacks. ``Announcer.start`` outwaits even that reuse.
+    """
+
+    def __init__(self, read: Callable[[Connection], Sequence[Declaration]]) -> None:
+        self._read = read
+        self._reading = _Reading()
+
+    def last_answer(self, type_: str) -> bool:
+        """Answer from the latest query, however old it is."""
+        return any(each.handles(type_) for each in self._reading.declarations)
+
+    def cached(self, type_: str) -> bool | None:
+        """Return the answer, or None if that needs ``load``."""
+        reading = self._reading
+        if type_ in reading.asked_types and time.monotonic() < reading.expires_at:
+            return any(each.handles(type_) for each in reading.declarations)
+        return None
+
+    def load(self, connection: Connection, type_: str) -> bool:
+        last = self._reading
+        if (now := time.monotonic()) >= last.expires_at:
+            last = _Reading(expires_at=now + REUSE_SECONDS)
+        declarations = self._read(connection)
+        self._reading = _Reading(declarations, last.expires_at, last.asked_types | {type_})
+        return any(each.handles(type_) for each in declarations)
