@@ -27,6 +27,7 @@ from zzol_relay.base.private_access import call_before_exit
 from zzol_relay.base.reporting.observers import Observers
 from zzol_relay.django.config import LAYER_BACKEND, Config, alias_of, configs, forget_configs, layer_streams
 from zzol_relay.django.databases import engine_of, is_real_database_in_tests, is_test_in_memory
+from zzol_relay.django.discovery import discover_consumers
 from zzol_relay.django.live_server import live_server_id
 from zzol_relay.django.private import in_tests
 from zzol_relay.tracing import traced
@@ -162,6 +163,7 @@ def _make(config: Config, worker: bool | None) -> _CachedRelay:
         worker=config.worker if worker is None else worker,
     )
     _declare_types(relay)
+    process_of(relay).consumers_not_run = functools.partial(discover_consumers, alias)
     for schedule in config.recurring:
         process_of(relay).add_schedule(schedule)
     if in_tests():

@@ -20,7 +20,7 @@ AUTO_NAMED_SUFFIX = "-auto"
 """Token suffix for consumer group members that have no configured ``consumer_name``.
 
 Their names are generated, so a replacement process never has to wait for the same name to become free.
-``hub/sql/consumer_types.py`` relies on this to cache the event types that a consumer handles.
+The hubs of release 2.1 rely on this to cache the event types that a consumer handles.
 """
 
 _STREAM_KEY = re.compile(r"(?P<prefix>[^{}]+):\{(?P<stream>[^{}]+):(?P<shard>\d+)(\.\d+)?\}\Z")
