@@ -10,4 +10,5 @@ def shard_without_database(group):
     safeguards = mock.AsyncMock(must_resume=lambda key: False, offset=lambda key: "")
     safeguards.missing_events = mock.Mock(**{"rows.find": lambda *_: iter(())})
     store = mock.Mock(bookmarks=lambda key: {}, known=lambda key: ShardState(), horizon=lambda consumer, key: "")
+    store.consumers_with = lambda handler: set()
     return ConsumerShard(0, group, safeguards, store)
