@@ -16,7 +16,8 @@ from sqlalchemy import Engine, create_engine, event, make_url, select
 from loadtest.harness.proxy import TcpProxy
 from tests.support.cli import run_cli
 from tests.support.databases import ON_ONE_DATABASE, TABLES
-from tests.support.outbox import record
+from tests.support.grants import create_user
+from tests.support.outbox import execute, record
 from tests.support.streams import statuses
 from tests.support.waiting import wait_until
 from zzol_relay import BrokerUnavailableError, ConfigurationError, Relay, Stream
@@ -92,6 +93,14 @@ class World:
         site = self.copy(**where)
         self.advance(self.live, self.production)
         return site
+
+    def engine_without(self, site: Site, table: str) -> Engine:
+        """Connect as an application's user that has no privileges on this table."""
+        url = create_user(site.engine, "app", without=(table, "alembic"))
+        self._exits.callback(execute, site.engine, f"DROP USER '{url.username}'@'127.0.0.1'")
+        engine = create_engine(url)
+        self._exits.callback(engine.dispose)
+        return engine
 
     def restart_server(self, site: Site, *, host: str = "") -> None:
         site.started = next(self._numbers)
@@ -189,6 +198,16 @@ def dump_in_another_schema_of_a_replica(world):
 
 def dump_at_productions_url_on_another_machine(world):
     return world.older_copy(address="production")
+
+
+def web_process_of_a_dump_at_productions_url(world):
+    return dump_at_productions_url_on_another_machine(world)
+
+
+def dump_whose_user_cannot_read_the_audit_log(world):
+    site = dump_beside_a_stopped_production(world)
+    site.engine = world.engine_without(site, "relay_audit")
+    return site
 
 
 def reported_restore_beside_a_running_production(world):
@@ -295,6 +314,8 @@ TABLE = [
     row(dump_from_before_production_and_redis_restarted, BEHIND),
     row(dump_in_another_schema_of_a_replica, BEHIND),
     row(dump_at_productions_url_on_another_machine, COPY, source="staging", streams=()),
+    row(web_process_of_a_dump_at_productions_url, COPY, source="staging", streams=(), worker=False),
+    row(dump_whose_user_cannot_read_the_audit_log, BEHIND, worker=False),
     row(reported_restore_beside_a_running_production, COPY),
     row(new_database_with_productions_name, NAMESAKE, marks=pytest.mark.extended),
     row(new_database_at_productions_url_on_another_machine, NAMESAKE),

@@ -25,7 +25,10 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import closing
 from datetime import datetime, timedelta
 
+from sqlalchemy.exc import DBAPIError
+
 from zzol_relay.base.context import ProcessContext
+from zzol_relay.base.database.connections.errors import is_denied
 from zzol_relay.base.database.identity import read_beats, read_identity
 from zzol_relay.base.deployment.redis.deployments import ANNOUNCE_INTERVAL_SECONDS, Deployment, read_deployments
 from zzol_relay.base.deployment.sql.instances import heartbeat_timeout
@@ -157,9 +160,9 @@ class Admission:
         is_original = timeline is not None and timeline.was_saved_in(state.identity)
         originals = [] if is_original else [each for each in running if each.id == own_id and each.database != location]
 
-        # A worker also publishes to the streams that it doesn't declare.
+        # A worker also publishes to the streams that it doesn't declare, and so does a copy that declares none.
         prefix = self._settings.key_prefix
-        needs_keys = self._is_worker and (strangers or originals)
+        needs_keys = (strangers and self._is_worker) or (originals and not self._streams)
         polled_keys = read_stream_keys(self._database, prefix) if needs_keys else set()
         streams = {*self._streams, *(logical_stream(key) for key in polled_keys if prefix_of(key) == prefix)}
         # Deployments that already share a stream keep running, and get a warning.
@@ -196,7 +199,16 @@ class Admission:
         if original is None or original.process in beating:
             return None
         was_replica = state.identity.was_replica_of(original.identity, self._store.replicated_servers())
-        return None if was_replica or self._store.restore_was_reported() else original.identity
+        return None if was_replica or self._restore_was_reported() else original.identity
+
+    def _restore_was_reported(self) -> bool:
+        try:
+            return self._store.restore_was_reported()
+        except DBAPIError as error:
+            if not is_denied(error):
+                raise
+            # A worker can read the audit log. Once it has taken over, this process is admitted too.
+            return False
 
     def _is_established(self, state: DatabaseState) -> bool:
         if has_delivered(self._database):
