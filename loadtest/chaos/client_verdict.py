@@ -125,20 +125,24 @@ class _ClientVerifier:
         evidence = self._evidence
         settled = max(map(evidence.settled_at, evidence.setbacks), default=-math.inf)
         calm_from = max(settled, evidence.last_noticed)
-        epochs_left = self._late_epochs()
+        late_epochs = self._late_epochs()
+        new_epochs = 0
         for before, span in itertools.pairwise(self._client.spans):
-            if not self._is_after_a_setback(span):
+            is_after_a_setback = self._is_after_a_setback(span)
+            allowed = self._possible_restores_before(span) + (late_epochs if is_after_a_setback else 0)
+            if not allowed:
                 yield self._finding(span, "lost", "", "had to load its room again, without a setback")
                 continue
             # If the connection drops while the SDK is fetching a position, the SDK discards it and fetches another.
-            has_used_position = bool(before.events or before.epoch)
-            if not has_used_position or before.began <= calm_from or self._may_be_ahead_of_database(before):
+            if not (before.events or before.epoch):
+                continue
+            if is_after_a_setback and (before.began <= calm_from or self._may_be_ahead_of_database(before)):
                 continue
             is_same_epoch = bool(span.epoch) and span.epoch == before.epoch
             if is_same_epoch:
                 yield self._finding(span, "lost", "", f"had to load its room again, within the epoch {span.epoch}")
-            elif epochs_left:
-                epochs_left -= 1
+            elif new_epochs < allowed:
+                new_epochs += 1
             else:
                 yield self._finding(span, "lost", "", "had to load its room more often than the setbacks explain")
 
@@ -150,12 +154,16 @@ class _ClientVerifier:
         count = 1
         # Allow another if the relay detected a setback again later. It stores the detection time first, and starts the
         # new epoch only after listing the undone events.
-        if unsettled and all(settled < evidence.last_noticed for _, settled in unsettled):
+        if all(settled < evidence.last_noticed for _, settled in unsettled):
             count += 1
         # If Redis lost data before reconciliation, the operator runs ``database-restored``, which starts another epoch.
         if any(during(evidence.lossy, since, settled) for since, settled in unsettled):
             count += 1
-        return count + len(evidence.possible_restores)
+        return count
+
+    def _possible_restores_before(self, span: Span) -> int:
+        """Return how many new epochs the relay may have started because it couldn't rule out a restore."""
+        return sum(time <= span.began for time in self._evidence.possible_restores) if self._client.durable else 0
 
     def _may_be_ahead_of_database(self, span: Span) -> bool:
         """Return whether the client's offset may exceed the channel's last sequence number in the database.
@@ -261,8 +269,8 @@ class _ClientVerifier:
         return {number: each for number, each in had.items() if not self._history.is_void_before(each[0], later)}
 
     def _was_discarded_by_reload(self, span: Span, version: Version) -> bool:
-        """Return whether this span's reload discarded an event that the client had. Only a setback can cause that."""
-        if not self._is_after_a_setback(span):
+        """Return whether this span's reload discarded an event that the client had."""
+        if not (self._is_after_a_setback(span) or self._possible_restores_before(span)):
             return False
         if span.after is not None and self._client.durable:
             # Even a surviving event may be discarded: the backend may have read the position long ago, or a pause may
@@ -450,9 +458,7 @@ class _ClientVerifier:
         return self._client.subscribed and span is self._client.spans[-1]
 
     def _is_after_a_setback(self, span: Span) -> bool:
-        """Return whether the database has lost commits before this span, or the relay may have had to assume so."""
-        times = [*(setback.began for setback in self._evidence.setbacks), *self._evidence.possible_restores]
-        return any(time <= span.began for time in times)
+        return any(setback.began <= span.began for setback in self._evidence.setbacks)
 
     def _case(self, event_id: str, excuse: Excuse | None = None) -> Case:
         return Case(self._path, f"{self._client.name} {self._client.channel}", event_id, excuse)

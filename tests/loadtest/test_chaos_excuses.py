@@ -500,13 +500,30 @@ def test_a_durable_client_needs_a_reason_for_each_load(epochs, changes, has_reas
     assert findings == ([] if has_reasons else ["durable_client lost "])
 
 
-@pytest.mark.parametrize(("restarts", "findings"), [([1.0], []), ([20.0], ["durable_client lost "])])
-def test_without_a_setback_a_durable_client_loads_again_only_after_both_servers_restart(restarts, findings):
+@pytest.mark.parametrize(
+    ("restarts", "epochs", "has_reasons"),
+    [
+        ([1.0], ["new"], True),
+        ([20.0], ["new"], False),
+        ([1.0], ["new", "newer"], False),
+        ([1.0, 10.5], ["new", "newer"], True),
+        ([1.0, 10.5], ["new", "new"], False),
+        ([1.0, 20.0], ["new", "newer"], False),
+    ],
+)
+@pytest.mark.parametrize(
+    "setbacks", [[], [replace(back.SETBACK, since=30.0, began=30.0, over=31.0, judged=32.0, lost={})]]
+)
+def test_before_any_setback_a_durable_client_loads_again_once_per_restart_of_both_servers(
+    restarts, epochs, has_reasons, setbacks
+):
     (client,) = (each for each in plain.GOOD.clients if each.durable)
     (span,) = client.spans
-    reloaded = Span(10.0, max(got.offset for got in span.events), epoch="new")
-    clients = [replace(client, spans=[span, reloaded])]
-    assert findings_of(replace(plain.GOOD, clients=clients, possible_restores=restarts)) == findings
+    position = max(got.offset for got in span.events)
+    reloads = [Span(10.0 + place, position, epoch=epoch) for place, epoch in enumerate(epochs)]
+    clients = [replace(client, spans=[span, *reloads])]
+    findings = findings_of(replace(plain.GOOD, clients=clients, possible_restores=restarts, setbacks=setbacks))
+    assert findings == ([] if has_reasons else ["durable_client lost "])
 
 
 def test_a_position_that_a_durable_client_may_never_have_used_needs_no_reason():
