@@ -15,9 +15,9 @@ const LINKED_SHARD = /^\?shard=\d/.test(location.search) ? parseInt(location.sea
 
 // A dead signal doesn't close the socket, so the page keeps asking for the time. In milliseconds:
 /** The time between two probes. They overlap if the connection is slow. */
-const PROBE_INTERVAL = 1500;
-/** Warn the player after this long without a response. */
-const SILENT_AFTER = 4000;
+const PROBE_INTERVAL = 1250;
+/** Warn the player if no response arrives this long after a probe. A hidden tab may send only one a minute. */
+const SILENT_AFTER = 3500;
 /** Give up on the socket after this much more silence. */
 const RECONNECT_AFTER = 5000;
 /** Retry a subscription at least this often, to be back before the countdown after an outage ends. */
@@ -32,7 +32,7 @@ export class GameConnection extends EventTarget {
   bill = loadBill();
   /** The server's `Seat`. Once the room has been seen, `isPlaying` says whether its game was running. */
   seat = this.bill ? null : load();
-  #offset = null; #stalled = false; #silent = false; #subscribed = false; #timer; #probes;
+  #offset = null; #stalled = false; #silent = false; #subscribed = false; #isExpecting = false; #timer; #probes;
   #shard = this.seat?.shard ?? LINKED_SHARD;
   #secret = loadSecret();
   #hub = new Connection(() => `${location.origin.replace("http", "ws")}/ws${this.query}`, { onState: () => this.#hubChanged() });
@@ -171,12 +171,11 @@ export class GameConnection extends EventTarget {
     const { state } = this.#hub;
     clearTimeout(this.#timer);
     clearInterval(this.#probes);
-    this.#silent = false;
+    this.#silent = this.#isExpecting = false;
     if (state !== "open") this.#subscribed = false;
     if (state === "open") {
       this.#probes = setInterval(() => this.#probe(), PROBE_INTERVAL);
       this.#probe();
-      this.#expectResponse();
       this.#renew();
     }
     // The usual backoff can be longer than the countdown after an outage, so retry sooner during a game.
@@ -185,6 +184,8 @@ export class GameConnection extends EventTarget {
   }
 
   #expectResponse() {
+    if (this.#isExpecting) return;
+    this.#isExpecting = true;
     this.#after(SILENT_AFTER, () => {
       this.#silent = true;
       this.#after(RECONNECT_AFTER, () => this.#hub.reconnect());
@@ -194,12 +195,14 @@ export class GameConnection extends EventTarget {
 
   async #probe() {
     const sent = performance.now();
+    this.#expectResponse();
     const clock = await this.#hub.rpc("time", {}).catch(() => null);
     if (this.#hub.state !== "open") return;
     const took = performance.now() - sent;
     // A slow response, such as one that waited for a frozen tab, says little about the server's clock.
     if (clock && (took < 1000 || this.#offset === null)) this.#offset = clock.now + took / 2 - Date.now();
-    this.#expectResponse();
+    clearTimeout(this.#timer);
+    this.#isExpecting = false;
     if (this.#silent) { this.#silent = false; this.#emit("state"); }
     this.#setStalled(clock?.stalled ?? this.#stalled);
   }

@@ -462,10 +462,6 @@ async def test_a_guest_whom_an_old_redis_has_forgotten_is_told_and_can_rejoin(pa
 async def test_a_phone_with_a_round_trip_of_three_seconds_stays_connected(party):
     await party.start()
     ann, bob = await party.host_and_guest()
-    bob.network.delay(1.5)
-    await bob.page.click("#ready")
-    await ann.until(lambda room: not room["players"][1]["ready"])
-    await bob.page.wait_for_selector("#ready:has-text('I’m ready')")
     await bob.page.wait_for_selector("#connection[data-state=open]")
     connections = bob.network.connections
     await bob.page.evaluate(
@@ -475,9 +471,30 @@ async def test_a_phone_with_a_round_trip_of_three_seconds_stays_connected(party)
             new MutationObserver(() => states.push(badge.dataset.state)).observe(badge, { attributes: true });
         }"""
     )
-    for label in ("not ready", "I’m ready", "not ready"):
+    bob.network.delay(1.5)
+    for label in ("I’m ready", "not ready", "I’m ready"):
         await bob.page.click("#ready")
         await bob.page.wait_for_selector(f"#ready:has-text('{label}')")
     assert set(await bob.page.evaluate("states")) == {"open"}
     assert bob.network.connections == connections
     assert ann.room["players"][1]["connected"]
+
+
+@pytest.mark.release
+async def test_a_background_tab_with_throttled_timers_stays_connected(party):
+    """Chrome runs a hidden tab's intervals only once a minute."""
+    await party.start()
+    ann = await party.phone()
+    await ann.create("Ann")
+    await ann.page.add_init_script(
+        """const repeat = setInterval;
+        window.setInterval = (callback) => repeat(callback, 10_000);
+        window.probes = 0;
+        const { send } = WebSocket.prototype;
+        WebSocket.prototype.send = function (text) { probes += text.includes('"time"'); send.call(this, text); };"""
+    )
+    await ann.page.reload()
+    await ann.page.wait_for_selector("#connection[data-state=open]")
+    connections = ann.network.connections
+    await ann.page.wait_for_function("() => probes >= 2")
+    assert ann.network.connections == connections
