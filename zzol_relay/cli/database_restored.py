@@ -19,9 +19,8 @@ def database_restored(context: typer.Context, by: Actor = None) -> None:
     """Report a database restore or a lossy failover.
 
     Workers normally detect lost commits automatically. Run this when they can't: if the database's address has changed,
-    or Redis has lost its data and the database server hasn't restarted. The database then takes over the original's
-    streams, so never run it on a copy for staging. Clients of durable streams reload their state. The command doesn't
-    need Redis, and is safe to run twice.
+    or Redis has lost data too. The database then takes over the original's streams, so never run it on a copy for
+    staging. Clients of durable streams reload their state. The command doesn't need Redis, and is safe to run twice.
     """
     options = options_of(context)
     # Creating a relay validates the URLs.
