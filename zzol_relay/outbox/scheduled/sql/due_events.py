@@ -4,7 +4,10 @@
 
 from __future__ import annotations
 
+import itertools
+import time
 import uuid
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -21,6 +24,7 @@ from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import UNCLAIMED
 from zzol_relay.base.errors import RelayError
 from zzol_relay.base.reporting.error_report import MAX_ERROR
+from zzol_relay.base.retry_policy import throttle_delay
 from zzol_relay.outbox.repeated_ids import IN_OUTBOX, repeated_id
 
 BATCH = 100
@@ -29,6 +33,9 @@ _COPIED = (
     "event_id", "channel", "event_type", "schema_version", "payload", "correlation_id", "causation_id", "traceparent",
     "occurred_at",
 )  # fmt: skip
+_SEARCH_SHARE = 0.1
+"""Fraction of time allowed for searches behind a burst. No index has the stream, so they read all of its rows."""
+_MAX_SEARCH_INTERVAL_SECONDS = 60.0
 _TIMEOUT_ERROR_CODES = (1205, 1969, 3024)
 _NOWAIT_ERROR_CODES = (1205, 3572)
 
@@ -79,6 +86,7 @@ class DueEvents:
         c = self._t.c
         chosen = select(c.id, c.channel, c.event_id, c.stream_key, c.last_error).where(c.due_at <= utc_now())
         self._due = chosen.order_by(c.due_at, c.id).limit(BATCH)
+        self._next_search = 0.0
 
     def record(self, excluded: Collection[Lane]) -> tuple[int, set[Lane]]:
         """Record a batch of due events, ignoring the ``excluded`` lanes.
@@ -95,6 +103,8 @@ class DueEvents:
             row_ids = [lane for lane in excluded if isinstance(lane, int)]
             chosen = chosen.where(self._t.c.channel.not_in(channels), self._t.c.id.not_in(row_ids))
         due = self._read(chosen)
+        if len(due) == BATCH and time.monotonic() >= self._next_search:
+            due = self._share_batch(due, chosen)
         unrecorded = self._record(due)
         skipped = {each.channel for each in unrecorded if each.ordered}
         missing = self._without_counter(skipped) if skipped else set()
@@ -105,6 +115,28 @@ class DueEvents:
             change_in_one_trip(self._db, "scheduled", counters)
             unrecorded = self._record(unrecorded)
         return len(due) - len(unrecorded), {each.lane for each in unrecorded}
+
+    def _share_batch(self, oldest: list[_Due], chosen: Any) -> list[_Due]:
+        """Mix a full batch with the events of other streams that wait behind it.
+
+        Each page leaves out the stream that dominated the previous one. A page has a channel's oldest events or none of
+        them, so interleaving the pages keeps each channel in order.
+        """
+        channel = self._t.c.channel
+        pages = [oldest]
+        started = time.monotonic()
+        try:
+            while len(pages[-1]) == BATCH:
+                counts = Counter(each.channel.partition(":")[0] for each in pages[-1])
+                stream = max(counts, key=counts.__getitem__)
+                chosen = chosen.where(channel != stream, ~channel.startswith(f"{stream}:", autoescape=True))
+                pages.append(self._read(chosen))
+        finally:
+            now = time.monotonic()
+            delay = throttle_delay(now - started, _SEARCH_SHARE, max_delay=_MAX_SEARCH_INTERVAL_SECONDS)
+            self._next_search = now + delay
+        by_id = {each.id: each for rank in itertools.zip_longest(*pages) for each in rank if each is not None}
+        return list(by_id.values())[:BATCH]
 
     def _without_counter(self, channels: set[str]) -> set[str]:
         """Return the channels that have no counter row, even in an open transaction, for which an INSERT would wait."""
