@@ -312,34 +312,33 @@ class AsyncClient:
         ``wait`` extends the timeout by that many seconds. Raises ``BrokerUnavailableError`` if Redis doesn't respond or
         reports an outage. Otherwise, the first error reply is raised as ``ResponseError``.
         """
+        return results_of(await self.ask(*commands, wait=wait))
+
+    async def ask(self, *commands: Command, wait: float = 0.0) -> list[Any]:
+        """Run commands like ``execute``, but return error replies instead of raising them."""
         owner = self._loop
         is_in_use = self._calls > 0 or self._connection is not None
         if is_in_use and owner is not None and owner is not asyncio.get_running_loop() and owner.is_running():
             # Another thread's event loop owns the connection, as when a def handler calls the hub in asyncio.run().
             with closing(self._new_client()) as client:
-                return await client.execute(*commands, wait=wait)
+                return await client.ask(*commands, wait=wait)
         self._calls += 1
         try:
             self._reset_if_loop_changed()
-            return await self._execute(commands, wait)
+            return await self._ask(commands, wait)
         finally:
             self._calls -= 1
 
-    async def _execute(self, commands: Sequence[Command], wait: float) -> list[Any]:
+    async def _ask(self, commands: Sequence[Command], wait: float) -> list[Any]:
         async with self._lock:
             try:
                 if self._connection is None or self._connection.failed:
                     self.close()
                     self._connection = await self._connector.open()
-                return checked(await self._connection.ask(commands, self._timeout + wait))
-            except ResponseError as error:
-                if is_moved(error):
+                replies = await self._connection.ask(commands, self._timeout + wait)
+                if any(is_moved(reply) for reply in replies if isinstance(reply, ResponseError)):
                     self.close()
-                if error_code(error) == FORMAT_ERROR_CODE:
-                    raise UnknownFormatError(str(error).removeprefix(f"{FORMAT_ERROR_CODE} ")) from None
-                if is_outage(error):
-                    raise BrokerUnavailableError(f"Redis refuses commands: {describe(error)}") from error
-                raise
+                return replies
             except (RedisError, OSError) as error:
                 self.close()
                 raise BrokerUnavailableError(f"Redis cannot be reached: {describe(error)}") from error
@@ -396,6 +395,18 @@ def _keep_alive(connected: Any, options: Mapping[int, int]) -> None:
 def pack(commands: Sequence[Command]) -> bytes:
     """Encode commands in the Redis wire protocol."""
     return b"".join(map(pack_command, commands))
+
+
+def results_of(replies: list[Any]) -> list[Any]:
+    """Like ``checked``, but raise the relay's own exceptions for an outage or an unknown format."""
+    try:
+        return checked(replies)
+    except ResponseError as error:
+        if error_code(error) == FORMAT_ERROR_CODE:
+            raise UnknownFormatError(str(error).removeprefix(f"{FORMAT_ERROR_CODE} ")) from None
+        if is_outage(error):
+            raise BrokerUnavailableError(f"Redis refuses commands: {describe(error)}") from error
+        raise
 
 
 def checked(replies: list[Any]) -> list[Any]:
