@@ -16,7 +16,7 @@ from tests.support.waiting import until
 from zzol_relay import Settings
 from zzol_relay.consumers.consumer import Consumer
 from zzol_relay.consumers.context import ConsumerContext
-from zzol_relay.consumers.redis.group import Group, Received
+from zzol_relay.consumers.redis.group import Group, Received, ShardLease
 from zzol_relay.consumers.scheduling.batching import BatchSize, Linger
 from zzol_relay.consumers.scheduling.lanes import Lanes
 from zzol_relay.consumers.shard_reader import ShardReader
@@ -83,6 +83,20 @@ async def test_a_lease_that_has_ended_cannot_be_extended_and_reads_nothing(redis
         await group.close()
 
 
+async def test_the_members_key_outlasts_a_lone_member(redis_client, settings):
+    group = Group(settings, KEY, "billing")
+    try:
+        await group.take_lease("us", 1, 0)
+        assert redis_client.ttl(MEMBERS) > settings.consumer_lease
+        # Pretend that the last renewal was one lease period ago.
+        redis_client.zincrby(MEMBERS, -1000 * settings.consumer_lease, "us")
+        redis_client.expire(MEMBERS, 30)
+        await group.keep_lease("us", 1, 0)
+        assert redis_client.ttl(MEMBERS) > settings.consumer_lease
+    finally:
+        await group.close()
+
+
 async def test_a_process_that_slept_takes_over_the_entries_of_others_before_it_reads_on(redis_client, settings):
     """A process sleeps until its lease has ended. Another one reads on, and dies. If the first one read on at once,
     it would handle later entries first, and then ignore those of the dead process as stale."""
@@ -102,18 +116,18 @@ async def test_a_process_that_slept_takes_over_the_entries_of_others_before_it_r
     flow = mock.Mock(wait_until_free=room, is_paused=lambda: False)
     backoffs = mock.Mock(resume=mock.AsyncMock(return_value={}))
     shard = ShardReader(context, shard_without_database(ours), "us", linger, flow=flow, backoffs=backoffs)
-    keep_name, wait = ours.keep_name, ours.wait
+    keep_lease, wait = ours.keep_lease, ours.wait
 
-    async def sleepy_keep_name(token: str) -> bool:
+    async def sleepy_keep_lease(*arguments: Any) -> ShardLease:
         await keeper.wait()
-        return await keep_name(token)
+        return await keep_lease(*arguments)
 
     async def sleepy_wait(after: str) -> bool:
         await reader.wait()
         is_waiting.set()
         return await wait(after)
 
-    ours.keep_name, ours.wait = sleepy_keep_name, sleepy_wait  # type: ignore[method-assign]
+    ours.keep_lease, ours.wait = sleepy_keep_lease, sleepy_wait  # type: ignore[method-assign]
     tasks = [asyncio.create_task(in_a_loop(run)) for run in (shard.read, shard.maintain)]
     try:
         await until(lambda: lanes.ids == first)

@@ -1,6 +1,7 @@
 -- Describe a stream and its consumer groups. Calling XINFO STREAM directly would also transfer two entries' payloads.
 --
 -- KEYS  1 the stream
+-- ARGV  1 optional: the only group whose age is needed
 --
 -- Returns {length, last entry ID, groups}, or {} if the stream doesn't exist. Each group is
 -- {name, consumers, pending entries, lag (-1: unknown), age in ms of the oldest pending or unread entry (0: none)}.
@@ -22,9 +23,10 @@ local groups = {}
 for _, raw in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
   local group = named(raw)
   local oldest
-  if group['pending'] > 0 then
+  local needs_age = not ARGV[1] or ARGV[1] == group['name']
+  if needs_age and group['pending'] > 0 then
     oldest = redis.call('XPENDING', KEYS[1], group['name'])[2]
-  else
+  elseif needs_age then
     local unread = redis.call('XRANGE', KEYS[1], '(' .. group['last-delivered-id'], '+', 'COUNT', 1)[1]
     oldest = unread and unread[1]
   end

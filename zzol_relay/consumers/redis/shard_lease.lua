@@ -31,7 +31,7 @@
 -- ack(group, generation, watermark, watermark TTL in ms, IDs...)
 --   Acknowledge the entries and store the watermark, unless the generation has changed.
 -- oldest(group)
---   Return {the lowest ID that the group still needs, the server time in ms}.
+--   Return {the lowest ID that the group still needs, the server time in ms, the generation}.
 -- again(group, member name, first ID, count)
 --   Make already-read entries pending again, starting at that ID. Return their IDs.
 -- life()
@@ -62,12 +62,11 @@
 
 local TALLY_TTL_MS = 30 * 24 * 3600 * 1000
 local action, token = ARGV[1], ARGV[2]
-local refusal = unknown_format(KEYS[4], redis.pcall('HGET', KEYS[4], 'format'))
+local format, birth = unpack(redis.pcall('HMGET', KEYS[4], 'format', 'birth'))
+local refusal = unknown_format(KEYS[4], format)
 if refusal and action ~= 'give' and action ~= 'leave' then
   return refusal
 end
-local lease = token .. ':' .. ARGV[3]
-local holder = redis.call('GET', KEYS[2])
 
 local function end_before(ms)
   local last = '0-0'
@@ -88,9 +87,9 @@ local function end_before(ms)
   return string.format('%.0f-999999', ms - 1)
 end
 
-local about, birth = redis.pcall('INFO', 'server'), redis.pcall('HGET', KEYS[4], 'birth')
+local about = redis.pcall('INFO', 'server')
 local server = type(about) == 'string' and string.match(about, 'run_id:(%x+)') or ''
-local generation = server .. ' ' .. (type(birth) == 'string' and birth or '')
+local generation = server .. ' ' .. (birth or '')
 
 if action == 'life' then
   return generation
@@ -211,7 +210,7 @@ if action == 'oldest' or action == 'again' then
   end
   if action == 'oldest' then
     local now = redis.call('TIME')
-    return {pending[2] or read_head(ARGV[4]).unread, now[1] * 1000 + math.floor(now[2] / 1000)}
+    return {pending[2] or read_head(ARGV[4]).unread, now[1] * 1000 + math.floor(now[2] / 1000), generation}
   end
   local ids = {}
   for i, entry in ipairs(redis.call('XRANGE', KEYS[1], ARGV[6], (last_read(ARGV[4])), 'COUNT', ARGV[7])) do
@@ -221,6 +220,9 @@ if action == 'oldest' or action == 'again' then
   end
   return ids
 end
+
+local lease = token .. ':' .. ARGV[3]
+local holder = redis.call('GET', KEYS[2])
 
 if action == 'read' then
   if holder ~= lease or ARGV[7] ~= generation then
@@ -260,18 +262,32 @@ end
 
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
-local is_joining = redis.call('ZADD', KEYS[3], now + ARGV[4], token) == 1
-redis.call('PEXPIRE', KEYS[3], ARGV[4] * 2)
-redis.call('ZREMRANGEBYSCORE', KEYS[3], '-inf', now)
--- If the Redis clock was set back, dead members' leases would last that much longer, so shorten any lease that expires
--- too far in the future. Live members will renew theirs.
-for _, member in ipairs(redis.call('ZRANGE', KEYS[3], now + ARGV[4] + 60000, '+inf', 'BYSCORE')) do
-  redis.call('ZADD', KEYS[3], now + ARGV[4], member)
-  if holder and holder:sub(1, #member + 1) == member .. ':' then
-    redis.call('PEXPIRE', KEYS[2], ARGV[4])
+local expiries = by_name(redis.call('ZRANGE', KEYS[3], 0, -1, 'WITHSCORES'))
+local previous = expiries[token]
+local is_joining = not previous
+expiries[token] = now + ARGV[4]
+redis.call('ZADD', KEYS[3], expiries[token], token)
+local living = {}
+for member, score in pairs(expiries) do
+  local expiry = tonumber(score)
+  if expiry <= now then
+    redis.call('ZREM', KEYS[3], member)
+  else
+    living[#living + 1] = member
+  end
+  -- If the Redis clock was set back, dead members' leases would last that much longer, so shorten any lease that
+  -- expires too far in the future. Live members will renew theirs.
+  if expiry >= now + ARGV[4] + 60000 then
+    redis.call('ZADD', KEYS[3], now + ARGV[4], member)
+    if holder and holder:sub(1, #member + 1) == member .. ':' then
+      redis.call('PEXPIRE', KEYS[2], ARGV[4])
+    end
   end
 end
-local living = redis.call('ZRANGE', KEYS[3], 0, -1)
+-- The set lasts for two lease periods, so a lone member only has to extend it once in each period.
+if is_joining or #living > 1 or math.floor(previous / ARGV[4]) ~= math.floor(expiries[token] / ARGV[4]) then
+  redis.call('PEXPIRE', KEYS[3], ARGV[4] * 2)
+end
 
 local function has_online_member()
   local offline = {}

@@ -39,9 +39,8 @@ for _, reply in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
   local ms, number = parse(group['last-delivered-id'])
   -- If nothing is pending, the last delivered entry can be deleted too.
   local needed = string.format('%.0f-%.0f', ms, number + 1)
-  local pending = redis.call('XPENDING', KEYS[1], group['name'])
-  if pending[1] > 0 then
-    needed = pending[2]
+  if group['pending'] > 0 then
+    needed = redis.call('XPENDING', KEYS[1], group['name'])[2]
   end
   -- Keep entries from the committed offset onward, even if acknowledged: the group will need them again if the database
   -- loses commits.
