@@ -132,10 +132,10 @@ class Recovery(Part, Safeguards):
             setback_waits=self.detector.problem,
         )
 
-    def check(self, may_continue: Callable[[], bool]) -> None:
+    def check(self, may_continue: Callable[[], bool], *, skips_dormant: bool = False) -> None:
         """Run one round: check whether the database has lost commits, and only then whether Redis has lost events."""
         if self.detector.run_once(may_continue):
-            self.loss_check.run_once(may_continue)
+            self.loss_check.run_once(may_continue, skips_dormant=skips_dormant)
 
     def check_everything(self) -> bool:
         """Run a full round in a process that has no background loops.
@@ -198,7 +198,7 @@ class Recovery(Part, Safeguards):
             self.detector.stand_by()
             return
         with self._outbox.poller_lease.attempt("loss-check"):
-            self.check(may_continue)
+            self.check(may_continue, skips_dormant=True)
 
     def _suspect(self, row: PublishedEntry) -> None:
         self.loss_check.suspect(row)

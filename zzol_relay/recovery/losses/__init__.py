@@ -87,7 +87,7 @@ separate field, like ``undone_in``. The tests are in ``tests/outbox/test_publish
 
 **Files**
 
-1. ``loss_check``: runs a round, querying the database and Redis.
+1. ``loss_check``: runs a round, querying the database and Redis. ``dormant`` chooses the shards that it may skip.
 2. ``rules``: the round's decisions, as pure functions. ``recovery/losses/shard_state.py`` defines what a shard owes.
 3. ``known_markings``: a cache that lets the check verify a whole batch by looking up a few entries.
 4. ``repair``: requeues missing rows or leaves them to the operator. ``budget`` prioritizes them in a large loss.

@@ -30,6 +30,7 @@ from zzol_relay.outbox.delivery_result import DeliveryResult
 from zzol_relay.recovery.bookmarks import Bookmarks
 from zzol_relay.recovery.failover.other_prefixes import OtherPrefixes
 from zzol_relay.recovery.losses import rules
+from zzol_relay.recovery.losses.dormant import shards_to_skip
 from zzol_relay.recovery.losses.known_markings import KnownMarkings
 from zzol_relay.recovery.losses.redis.verification import MAX_ENTRIES_PER_CALL, Lookup, Verifier
 from zzol_relay.recovery.losses.repair import Repair
@@ -81,12 +82,13 @@ class LossCheck:
     def __post_init__(self) -> None:
         self._lock = threading.Lock()
         self._suspects: dict[str, datetime] = {}
+        self.round_numbers = itertools.count()
         self.sent = KnownMarkings()
         """Batches published by this process's poller. The first pass only needs to look up their samples."""
         self.looked_up = KnownMarkings()
         """Markings verified by the first pass. The saved witnesses cover them, so the second pass can skip them."""
-        self.first_entries: Mapping[str, str] = {}
-        """The oldest entry of each shard in the last completed round. It changes when Redis trims the shard."""
+        self.first_entries: dict[str, str] = {}
+        """The oldest entry of each shard in its last completed round. It changes when Redis trims the shard."""
 
     def cache_batch(self, batch: DeliveryResult) -> None:
         """Cache a batch whose published rows this process has just marked. Thread-safe."""
@@ -113,7 +115,9 @@ class LossCheck:
         """Report a row whose entry is missing, so that the next round searches its shard. Thread-safe."""
         self._suspects[row.stream_key] = min(row.cursor.at, self._suspects.get(row.stream_key, datetime.max))
 
-    def run_once(self, may_continue: Callable[[], bool] = lambda: True, *, at_once: bool = False) -> None:
+    def run_once(
+        self, may_continue: Callable[[], bool] = lambda: True, *, at_once: bool = False, skips_dormant: bool = False
+    ) -> None:
         """Check all shards. Rows marked within the last second normally wait, unless ``at_once`` is set.
 
         ``may_continue`` is called after each page and can return False to stop the check. Database errors propagate.
@@ -123,7 +127,7 @@ class LossCheck:
             while more and may_continue():
                 suspects = self._suspects
                 self._suspects = {}
-                more = _Round(self, dict(suspects), may_continue).run(at_once)
+                more = _Round(self, dict(suspects), may_continue).run(at_once, skips_dormant)
 
 
 @dataclasses.dataclass(slots=True)
@@ -181,12 +185,15 @@ class _Round:
         self._repair = check.make_repair()
         self._suspects_loss = False
 
-    def run(self, at_once: bool) -> bool:
+    def run(self, at_once: bool, skips_dormant: bool) -> bool:
         """Run the round. Return True if another round should follow immediately because rows remain."""
         old = self._progress
         prefix = self._check.prefixes.own
         declared = (key for name, layout in self._layouts.items() for key in stream_keys(prefix, name, layout.shards))
-        self._begin({*old.shards, *declared, *self._suspects})
+        skipped = shards_to_skip(old.shards, next(self._check.round_numbers)) if skips_dormant else set()
+        self._begin({*old.shards, *declared}.difference(skipped).union(self._suspects))
+        if skipped and (self._redis_is_unavailable() or any(shard.cause for shard in self._shards.values())):
+            self._begin(skipped - self._queried)
         if self._redis_is_unavailable():
             return False
         at_once = at_once or any(shard.cause for shard in self._shards.values())
@@ -208,7 +215,7 @@ class _Round:
         new = dataclasses.replace(old, checked=first.cursor, rechecked=second.cursor, shards=self._states)
         if not self._check.store.save(old, new):
             return False
-        self._check.first_entries = {key: shard.holdings.first for key, shard in self._shards.items()}
+        self._check.first_entries |= {key: shard.holdings.first for key, shard in self._shards.items()}
         sent.forget(first.cursor)
         looked_up.forget(second.cursor)
         if not self._suspects_loss:
