@@ -271,7 +271,7 @@ local living = {}
 for member, score in pairs(expiries) do
   local expiry = tonumber(score)
   if expiry <= now then
-    redis.call('ZREM', KEYS[3], member)
+    redis.call('ZREMRANGEBYSCORE', KEYS[3], '-inf', now)
   else
     living[#living + 1] = member
   end
