@@ -264,6 +264,7 @@ async def test_the_documented_privileges_fit_an_application(
     add_entry(redis_client, "A", 1)
     redis_client.xgroup_create(ORDERS_KEY, "billing", "0")
     redis_client.xreadgroup("billing", "dead", {ORDERS_KEY: ">"})
+    redis_client.zadd(f"{ORDERS_KEY}:group:billing:members", {"dead": 0})
     add_entry(redis_client, "A", 2)
     user = make_user("app")
     relay = make_relay(
