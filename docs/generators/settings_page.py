@@ -84,7 +84,7 @@ Give these to `Stream("room", ...)`, or write them under `[streams.NAME]`. In th
 | `retention` | 600 (10 min) | How long Redis keeps the events. 0 keeps them all. |
 | `groups` | `false` | Redis keeps the events until all [consumers](../guides/consumers.md) have handled them. |
 | `durable` | off | Clients get the recorded events that they have missed [from the database](../clients/recovery.md). |
-| `keep` | 0 | How long the database keeps the events, if that is longer than the setting `retention`. |
+| `keep` | 0 | How long the database keeps the events, if that is longer than its own and the relay's `retention`. |
 
 All but `shards` are [deployment-wide](deployment-settings.md). A process that leaves them out
 does not change them.

@@ -167,3 +167,24 @@ def test_a_group_under_another_key_prefix_keeps_only_its_own_rows(deploy):
     here.settle()
     other.cleanup()
     assert column(here.engine, "SELECT channel FROM zzol_outbox_event") == []
+
+
+@pytest.mark.parametrize(("retention", "kept"), [("3d", ["room:recent"]), (0, []), ("10m", [])])
+def test_rows_stay_for_the_retention_of_their_stream(deploy, retention, kept):
+    here = deploy(Stream(name="room", retention=retention))
+    publish_long_ago(here, "expired", 4)
+    publish_long_ago(here, "recent", 2)
+    after_a_check(here)
+    assert column(here.engine, "SELECT channel FROM zzol_outbox_event") == kept
+
+
+@pytest.mark.extended
+def test_a_loss_that_spans_a_long_retention_is_repaired_without_an_alert(deploy):
+    here = deploy(Stream(name="room", retention="3d"))
+    publish_long_ago(here, "expired", 4)
+    publish_long_ago(here, "recent", 2)
+    after_a_check(here)
+    here.redis.flushall()
+    here.settle()
+    assert (here.sequences("expired"), here.sequences("recent")) == ([], [1])
+    assert here.worker.republish.loss() is None

@@ -14,13 +14,10 @@ from tests.support.diagnosis import DATABASE, WELL, instance
 from tests.support.outbox import execute, record
 from tests.support.requirements import skip_or_fail
 from zzol_relay import Settings, Stream, migrate
-from zzol_relay.base.effective_settings.rules import explicit_values
 from zzol_relay.base.requirements.server_requirements import evaluate_database
-from zzol_relay.operations.diagnosis.cautions import missing_worker, retention_mismatch
-from zzol_relay.operations.redis.diagnostics import RedisState, ShardInfo
+from zzol_relay.operations.diagnosis.cautions import missing_worker
 
-DAY = 86400.0
-NEW_LINES = {"log filters", "replication", "connections", "workers", "retention"}
+NEW_LINES = {"log filters", "replication", "connections", "workers"}
 
 
 def cautions(url, redis_server, **env):
@@ -105,22 +102,17 @@ def test_what_the_server_says_is_judged(changes, expected):
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-def test_a_deployment_without_a_worker_or_with_a_short_outbox(database_url, engine, make_relay, redis_server):
+def test_a_deployment_without_a_worker(database_url, engine, make_relay, redis_server):
     migrate(database_url)
     assert cautions(database_url, redis_server) == {}, "nothing runs before the first deploy"
     relay = make_relay(engine, [Stream(name="room", retention="3d")], worker=False, start=False)
     relay.publish_sync("room:A", "t", 1)
     relay.beat()
-    assert list(cautions(database_url, redis_server)) == ["workers"], "direct events are in no outbox"
+    assert list(cautions(database_url, redis_server)) == ["workers"]
 
     record(relay, engine)
     relay.run_once()
     make_relay(engine, [], start=False).beat()
-    lines = cautions(database_url, redis_server)
-    assert list(lines) == ["retention"]
-    assert "room" in lines["retention"]
-
-    make_relay(engine, [Stream(name="room", keep="3d")], start=False).run_once()
     assert cautions(database_url, redis_server) == {}
 
 
@@ -134,33 +126,3 @@ def test_a_deployment_without_a_worker_or_with_a_short_outbox(database_url, engi
 )
 def test_only_running_processes_count(instances, warns):
     assert bool(missing_worker(dataclasses.replace(WELL, instances=instances), Settings())) == warns
-
-
-@pytest.mark.parametrize(
-    ("retention", "given", "keep", "is_recorded", "is_consumed", "harm"),
-    [
-        ("1d", {}, 0, True, True, None),
-        (0, {}, 0, True, True, None),
-        ("3d", {}, 0, True, False, "can't be resent"),
-        ("3d", {"retention": "3d"}, 0, True, True, None),
-        ("3d", {}, 0, False, True, None),
-        ("30d", {}, 0, False, False, None),
-        ("30d", {}, 0, False, True, "twice"),
-        ("30d", {"inbox_retention": "40d"}, 0, False, True, None),
-        ("30d", {}, 30 * DAY, True, True, None),
-    ],
-    ids=str,
-)
-def test_the_retention_of_a_stream_is_compared_with_the_deployments(
-    retention, given, keep, is_recorded, is_consumed, harm
-):
-    named = explicit_values(Settings(**given), [Stream(name="room", retention=retention)])
-    consumers = {"mail": {"stream": "room"}} if is_consumed else {}
-    sample = dataclasses.replace(
-        WELL,
-        instances=[instance(named=named, declared={"consumers": consumers})],
-        keeps={"room": keep},
-        redis=RedisState("7.0", 1, 0, "noeviction", (ShardInfo("zzol:{room:0}", 9, "9-0", ()),)),
-    )
-    lines = retention_mismatch(sample, Settings(), lambda keys: is_recorded)
-    assert [harm in each.found for each in lines] == ([] if harm is None else [True])

@@ -5,20 +5,14 @@ A consumer is *unattended* if no process is running it.
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Sequence
 from contextlib import closing
 
 from sqlalchemy import Engine
-from sqlalchemy.exc import SQLAlchemyError
 
 from zzol_relay.base.config.settings import Settings
-from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.row_status import UNPUBLISHED
-from zzol_relay.base.deployment.sql.layouts import LayoutStore
-from zzol_relay.base.errors import RelayError
 from zzol_relay.base.requirements.server_requirements import Check, not_checked
-from zzol_relay.operations.diagnosis.cautions import missing_worker, retention_mismatch
+from zzol_relay.operations.diagnosis.cautions import missing_worker
 from zzol_relay.operations.diagnosis.report import diagnose
 from zzol_relay.operations.formatting import first_five, format_names
 from zzol_relay.operations.operator import DashboardTools, Operator
@@ -80,22 +74,7 @@ def check_delivery(settings: Settings, engine: Engine | None = None) -> list[Che
         line("waiting events", causes, _intended_waits(sample) or "nothing is holding up events"),
         # If events are waiting, the "waiting events" check already reports a missing worker.
         *([] if waiting else missing_worker(sample, settings)),
-        *retention_mismatch(sample, settings, functools.partial(_has_sent, source, settings)),
     ]
-
-
-def _has_sent(source: Engine | str, settings: Settings, keys: Sequence[str]) -> bool:
-    """Return whether these shards have received recorded events.
-
-    Return False if the query fails, since the answer only determines whether a warning is shown.
-    """
-    database = Database(source, settings)
-    try:
-        return LayoutStore(database).has_sent(keys)
-    except (SQLAlchemyError, RelayError):
-        return False
-    finally:
-        database.dispose()
 
 
 def _intended_waits(sample: Sample) -> str:

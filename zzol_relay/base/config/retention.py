@@ -1,8 +1,11 @@
-"""How long the outbox protects an event that a consumer hasn't handled."""
+"""How long the outbox protects an event that a repair may have to resend."""
 
 from __future__ import annotations
 
 from zzol_relay.base.config.settings import Settings
+
+REPAIR_GRACE_SECONDS = 60.0
+"""Lost events are still resent this long after they expire, so that live readers receive them after an outage."""
 
 
 def max_hold_seconds(settings: Settings, keep: float = 0.0) -> float:

@@ -122,7 +122,7 @@ class Stream(_Named, frozen=True, kw_only=True):
         durable: Base WebSocket clients' positions (offsets) on the outbox, so that clients can resume even after Redis
             data loss.
         keep (float | str | timedelta | None): How many seconds the outbox keeps this stream's events, up to 100 years.
-            It applies only if it is longer than the relay's ``retention`` setting.
+            It applies only if it is longer than the stream's and the relay's ``retention``.
 
     Raises:
         ConfigurationError: A value is invalid.
@@ -269,8 +269,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     recorded events are rechecked sooner."""
 
     retention: TableRetention = UNSET_DEFAULTS["retention"]
-    """How long the outbox keeps published and discarded events. The daily cleanup deletes older ones, unless a consumer
-    group still needs them. This setting is deployment-wide."""
+    """How long the outbox keeps published and discarded events. The daily cleanup deletes older ones, unless their
+    stream keeps them longer or a consumer group still needs them. This setting is deployment-wide."""
     audit_retention: TableRetention = UNSET_DEFAULTS["audit_retention"]
     """How long the audit log keeps its records of operator actions. This setting is deployment-wide."""
     cleanup_at: TimeOfDay = "04:00"

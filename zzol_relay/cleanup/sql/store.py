@@ -16,7 +16,6 @@ from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.own.one_trip import change_in_one_trip
 from zzol_relay.base.database.dialect import from_now, utc_now
 from zzol_relay.base.database.row_status import SETTLED
-from zzol_relay.base.deployment.sql.durable_streams import DurableStore
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.events.entry_ids import added_at, entry_order
 from zzol_relay.base.redis.keys import logical_stream, prefix_of, stream_keys
@@ -54,7 +53,6 @@ class CleanupStore:
     def __init__(self, database: Database, settings: Settings) -> None:
         self._db = database
         self._settings = settings
-        self._durable = DurableStore(database)
         self._verification = VerificationStore(database)
         self._has_swept_outbox = False
         self._open_letters: set[tuple[str, bytes]] = set()
@@ -65,7 +63,7 @@ class CleanupStore:
         self._unfinished: dict[str, _Unfinished] = {}
 
     def sweep_outbox(self, keys_of: _KeysOf) -> Iterator[int]:
-        """Delete published and discarded rows that are older than both ``retention`` and their stream's ``keep``.
+        """Delete published and discarded rows that are older than both ``retention`` and their stream's own period.
 
         Rows that a consumer group still needs are kept for up to ``max_hold_seconds``. ``keys_of(stream, shard_count)``
         returns a stream's shard keys under this process's ``key_prefix``.
@@ -171,9 +169,14 @@ class CleanupStore:
             found.update(connection.scalars(select(outbox.c.event_id).where(outbox.c.event_id.in_(some))))
         return [row for row in rows if row.event_id in found]
 
+    def _keeps(self) -> dict[str, float]:
+        """Return the periods of the streams that need their rows for longer than ``retention``."""
+        periods = LayoutStore(self._db).row_retentions()
+        return {OTHER_STREAMS: 0.0} | {name: each for name, each in periods.items() if each > self._settings.retention}
+
     def _outbox_cutoffs(self, keys_of: _KeysOf) -> Cutoffs:
         now = self._db.now()
-        keeps = {OTHER_STREAMS: 0.0, **self._durable.keeps()}
+        keeps = self._keeps()
         cutoffs = {stream: _before(now, max(self._settings.retention, keep)) for stream, keep in keeps.items()}
         of_other_prefixes: dict[str, datetime] = {}
         progress = self._verification.read()
@@ -192,7 +195,7 @@ class CleanupStore:
 
     def _inbox_cutoffs(self) -> Cutoffs:
         now = self._db.now()
-        keeps = {OTHER_STREAMS: 0.0, **self._durable.keeps()}
+        keeps = self._keeps()
         return {stream: _before(now, max_hold_seconds(self._settings, keep)) for stream, keep in keeps.items()}
 
     def _unhandled_since(self, progress: CheckProgress) -> dict[tuple[str, ...], datetime]:
@@ -291,7 +294,7 @@ class CleanupStore:
         t = self._db.tables.checkpoint
         is_inactive = t.c.updated_at <= from_now(-self._settings.checkpoint_retention)
         is_a_start = or_(*map(t.c.channel.contains, _STARTS_OF_CONSUMER))
-        hold = max_hold_seconds(self._settings, max(self._durable.keeps().values(), default=0.0))
+        hold = max_hold_seconds(self._settings, max(self._keeps().values()))
         # Wait twice as long as the outbox keeps a row, because a repair resets the row's age.
         earlier_events_are_gone = t.c.updated_at <= _before(self._db.now(), 2 * hold)
         is_needless = ~is_a_start | earlier_events_are_gone if self._has_swept_outbox else ~is_a_start

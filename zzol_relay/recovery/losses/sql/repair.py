@@ -14,7 +14,7 @@ from zzol_relay.base.database.by_key import update_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, utc_now
 from zzol_relay.base.database.row_status import Status
-from zzol_relay.base.deployment.sql.durable_streams import DurableStore
+from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.recovery.losses.shard_state import PublishedEntry
 from zzol_relay.recovery.losses.sql.stream_rows import StreamRows
 
@@ -92,9 +92,9 @@ class RepairStore:
             since = last
 
     def kept_for(self, stream: str, own_retention: float) -> float:
-        """Return the stream's ``keep`` in seconds, or the effective ``retention`` if that is longer."""
+        """Return for how many seconds the cleanup keeps the stream's rows at least."""
         retention: float = self._db.effective_settings.value("retention", own_retention)
-        return max(retention, DurableStore(self._db).keeps().get(stream, 0.0))
+        return max(retention, LayoutStore(self._db).row_retentions().get(stream, 0.0))
 
     def requeue(self, stream_key: str, entries: Mapping[int, str]) -> int:
         """Put a shard's lost rows at the front of the poller's queue. Return the number of rows requeued.
