@@ -132,10 +132,14 @@ class Recovery(Part, Safeguards):
             setback_waits=self.detector.problem,
         )
 
-    def check(self, may_continue: Callable[[], bool], *, skips_dormant: bool = False) -> None:
-        """Run one round: check whether the database has lost commits, and only then whether Redis has lost events."""
-        if self.detector.run_once(may_continue):
-            self.loss_check.run_once(may_continue, skips_dormant=skips_dormant)
+    def check(self, may_continue: Callable[[], bool], *, skips_dormant: bool = False) -> bool:
+        """Run one round: check whether the database has lost commits, and only then whether Redis has lost events.
+
+        Return False if no shard could be checked.
+        """
+        return self.detector.run_once(may_continue) and self.loss_check.run_once(
+            may_continue, skips_dormant=skips_dormant
+        )
 
     def check_everything(self) -> bool:
         """Run a full round in a process that has no background loops.
@@ -194,11 +198,19 @@ class Recovery(Part, Safeguards):
             self._observe(LoopSucceeded("loss-check", 0.0))
             return self._loops.is_running() and self._outbox.poller_lease.held and not self._outbox.circuit.is_open
 
-        if not self._outbox.poller_lease.held:
-            self.detector.stand_by()
-            return
+        # Standing by counts as a success, which ends the report of failures from this process's time as the leader.
         with self._outbox.poller_lease.attempt("loss-check"):
-            self.check(may_continue, skips_dormant=True)
+            if not self._outbox.poller_lease.held:
+                self.detector.stand_by()
+            elif not self.check(may_continue, skips_dormant=True):
+                self._test_redis()
+
+    def _test_redis(self) -> None:
+        """Open the circuit during an outage, or a leader with nothing to publish would never give up its lease."""
+        try:
+            self._publisher.test_write()
+        except BrokerUnavailableError as error:
+            self._outbox.circuit.open(str(error))
 
     def _suspect(self, row: PublishedEntry) -> None:
         self.loss_check.suspect(row)

@@ -117,17 +117,22 @@ class LossCheck:
 
     def run_once(
         self, may_continue: Callable[[], bool] = lambda: True, *, at_once: bool = False, skips_dormant: bool = False
-    ) -> None:
+    ) -> bool:
         """Check all shards. Rows marked within the last second normally wait, unless ``at_once`` is set.
 
         ``may_continue`` is called after each page and can return False to stop the check. Database errors propagate.
+        Return False if Redis answered for no shard.
         """
         with self._lock:
             more = True
             while more and may_continue():
                 suspects = self._suspects
                 self._suspects = {}
-                more = _Round(self, dict(suspects), may_continue).run(at_once, skips_dormant)
+                round_ = _Round(self, dict(suspects), may_continue)
+                more = round_.run(at_once, skips_dormant)
+                if round_.redis_is_unavailable():
+                    return False
+            return True
 
 
 @dataclasses.dataclass(slots=True)
@@ -192,9 +197,9 @@ class _Round:
         declared = (key for name, layout in self._layouts.items() for key in stream_keys(prefix, name, layout.shards))
         skipped = shards_to_skip(old.shards, next(self._check.round_numbers)) if skips_dormant else set()
         self._begin({*old.shards, *declared}.difference(skipped).union(self._suspects))
-        if skipped and (self._redis_is_unavailable() or any(shard.cause for shard in self._shards.values())):
+        if skipped and (self.redis_is_unavailable() or any(shard.cause for shard in self._shards.values())):
             self._begin(skipped - self._queried)
-        if self._redis_is_unavailable():
+        if self.redis_is_unavailable():
             return False
         at_once = at_once or any(shard.cause for shard in self._shards.values())
         self._search()
@@ -207,7 +212,7 @@ class _Round:
         second = self._run_pass(old.rechecked, second_until, looked_up)
         more_rows_wait = first.has_more or second.has_more
         self._search()
-        if self._redis_is_unavailable():
+        if self.redis_is_unavailable():
             return False
         for shard in self._shards.values():
             self._end(shard, caught_up=not more_rows_wait)
@@ -227,7 +232,7 @@ class _Round:
     def _resharded(self) -> dict[str, int]:
         return self._check.layouts.resharded()
 
-    def _redis_is_unavailable(self) -> bool:
+    def redis_is_unavailable(self) -> bool:
         return bool(self._queried) and all(shard.failed for shard in self._shards.values())
 
     def _begin(self, keys: Collection[str]) -> None:
@@ -281,6 +286,7 @@ class _Round:
         shard.possibly_lost = rules.possibly_lost(bounded, found.states, expired)
         if in_new_epoch:
             shard.state = dataclasses.replace(shard.state, doubted_at=self._progress.now)
+            shard.state = rules.with_expired_witness(shard.state, saved.witness, found.states, expired)
             self._recreate_groups(shard)
 
     def _has_other_shard_count(self, shard: _Shard) -> bool:

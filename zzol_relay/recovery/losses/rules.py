@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import NamedTuple
 
+from zzol_relay.base.config.retention import REPAIR_GRACE_SECONDS
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.recovery.losses.shard_state import (
     BEGINNING,
@@ -18,6 +19,7 @@ from zzol_relay.recovery.losses.shard_state import (
     EntryState,
     Holdings,
     ShardState,
+    Witness,
     earlier,
     id_after,
     later,
@@ -26,8 +28,6 @@ from zzol_relay.recovery.losses.sql.verification import MAX_MARK_COMMIT_LAG
 
 CLOCK_MARGIN = timedelta(minutes=1)
 """A search starts this much earlier than necessary, in case a clock was adjusted."""
-_GRACE = timedelta(minutes=1)
-"""Lost events are still resent this long after they expire, so that live readers receive them after an outage."""
 _MAX_SAVE_LAG_MS = 60_000
 """How far the saved ``kept_from`` may lag behind the exact value, provided that no entry lies between them."""
 
@@ -86,7 +86,16 @@ def expired_below(holdings: Holdings, retention_ms: int) -> str:
 
     Return '' if ``retention_ms`` is 0, which means unknown or unlimited.
     """
-    return holdings.id_before(timedelta(milliseconds=retention_ms) + _GRACE) if retention_ms else ""
+    age = timedelta(milliseconds=retention_ms, seconds=REPAIR_GRACE_SECONDS)
+    return holdings.id_before(age) if retention_ms else ""
+
+
+def with_expired_witness(state: ShardState, witness: Witness, found: Sequence[EntryState], expired: str) -> ShardState:
+    """Remember a lost witness that is too old to be resent. It tells projections of the loss after the cleanup."""
+    owed_from = earlier(expired, later(state.kept_from, state.given_up_until))
+    if any(each.may_be_lost for each in found) and (0, 0) < entry_order(witness.entry_id) < entry_order(owed_from):
+        return state.leaving_out(witness.entry_id, witness.entry_id)
+    return state
 
 
 def search_start(state: ShardState, holdings: Holdings, now: datetime) -> datetime:

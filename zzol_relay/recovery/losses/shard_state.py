@@ -135,6 +135,7 @@ class ShardState:
     - ``needs``: the oldest entry ID that each consumer group still needed, or '' if unknown.
     - ``doubted_at``: when a loss or a new epoch was detected. It is cleared once the shard is no longer suspect.
     - ``left_out``: the first and last entry ID of each loss left to the operator. A repair doesn't resend these ranges.
+      An expired witness that was lost is noted here too, as are the entries that resharding has sealed.
     """
 
     epoch: str = ""
