@@ -1,6 +1,7 @@
 """The command that changes the number of a stream's shards, without other processes. See also test_reshard_live."""
 
 import asyncio
+import contextlib
 import re
 import uuid
 from unittest import mock
@@ -153,9 +154,80 @@ async def test_moved_events_are_repaired_after_a_later_loss(make, engine, redis_
     assert column(engine, "SELECT COUNT(*) FROM zzol_outbox_event WHERE former_entry_ids IS NOT NULL") == [0]
     redis_client.flushall()
     make(2).run_once()
-    found = {name: [int(each["sequence"]) for _, each in all_] for name, all_ in contents(redis_client, 2).items()}
-    assert found == {f"room:{room}": [1, 2] for room in ROOMS}
+    assert sequences(redis_client, 2) == {f"room:{room}": [1, 2] for room in ROOMS}
     await count_once(make(2), engine, 3)
+
+
+def sequences(client, shards):
+    return {name: [int(each["sequence"]) for _, each in all_] for name, all_ in contents(client, shards).items()}
+
+
+def publish_to_all(relay, engine):
+    def is_done():
+        relay.run_once()
+        return statuses(engine).keys() == {"PUBLISHED"}
+
+    for room in ROOMS:
+        record(relay, engine, room)
+    wait_until(is_done)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("killed", [False, True])
+@pytest.mark.parametrize(
+    "step",
+    [
+        (ShardMover, "install", 1), (ShardMover, "install", 3), (ReshardStore, "switch", 1),
+        (ReshardStore, "relocate", 1), (ReshardStore, "unseal", 1),
+    ],
+    ids=lambda step: f"{step[1]}-{step[2]}",
+)  # fmt: skip
+def test_moved_events_are_resent_after_a_loss_during_the_switch(make, engine, redis_client, step, killed):
+    def lose():
+        redis_client.flushall()
+        if killed:
+            kill()
+
+    relay = make(3)
+    publish_to_all(relay, engine)
+    with accident(*step, lose), contextlib.suppress(Killed, ReshardError):
+        relay.reshard("room", 2, timeout=1)
+    # If the change had not begun, it is canceled, since the repair must come first.
+    (shards,) = layout(engine)
+    with contextlib.suppress(ReshardError):
+        relay.reshard("room", shards)
+    assert relay.pauses.list() == []
+    (shards,) = layout(engine)
+    publish_to_all(make(shards), engine)
+    assert sequences(redis_client, shards) == {f"room:{room}": [1, 2] for room in ROOMS}
+    assert relay.republish.loss() is None
+
+
+@pytest.mark.extended
+def test_a_change_that_is_canceled_at_the_last_moment_exempts_nothing_from_repairs(make, engine, redis_client):
+    relay = make(3)
+    publish_to_all(relay, engine)
+    with accident(ShardMover, "install", 1, kill), pytest.raises(Killed):
+        relay.reshard("room", 2)
+    relay.reshard("room", 3)
+    relay.run_once()
+    assert column(engine, "SELECT COUNT(*) FROM zzol_outbox_event WHERE former_entry_ids IS NOT NULL") == [0]
+    redis_client.flushall()
+    publish_to_all(relay, engine)
+    assert sequences(redis_client, 3) == {f"room:{room}": [1, 2] for room in ROOMS}
+
+
+@pytest.mark.extended
+def test_a_stream_with_many_rows_resumes_before_they_are_updated(make, engine, redis_client, monkeypatch):
+    monkeypatch.setattr("zzol_relay.reshard.moved_rows._MAX_PAGES_WHILE_PAUSED", 0)
+    relay, pauses = make(3), []
+    publish_to_all(relay, engine)
+    with accident(ReshardStore, "relocate", 1, lambda: pauses.append(relay.pauses.list())):
+        relay.reshard("room", 2)
+    assert pauses == [[]]
+    redis_client.flushall()
+    publish_to_all(make(2), engine)
+    assert sequences(redis_client, 2) == {f"room:{room}": [1, 2] for room in ROOMS}
 
 
 def test_a_killed_change_can_be_cancelled_and_keeps_an_operators_pause(make, engine):

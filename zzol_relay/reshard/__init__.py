@@ -11,7 +11,7 @@ the database, so if the command is killed, the next call can pick up from there:
 
     running -> copied -> paused, fenced -> drained -> drafted, sealed        any failure cancels the change
                                                           |
-    running <- rows updated <- resumed <- switched <- installed              from here it only goes forward
+    running <- resumed <- rows updated <- switched <- installed              from here it only goes forward
 
 - *fenced*: the old shards have new epochs, so Redis rejects recorded events that were prepared before the pause.
 - *drained*: every consumer group, projection and subscription has handled every entry.
@@ -19,6 +19,7 @@ the database, so if the command is killed, the next call can pick up from there:
   Redis (see ``recovery/losses/``).
 - *switched*: the database has the new shard count, which every process then picks up.
 - *rows updated*: published outbox rows point to their new shard and entry, and the loss check covers them again.
+  A stream with many rows resumes first, unless Redis has lost entries.
 
 **Invariants**
 
@@ -69,13 +70,13 @@ Dead letters must not prevent resharding, so ``Drafts._check_unsent_rows`` exemp
 
 While going from four shards to two, the command installs shard 0 and is killed. The stream stays paused, and events
 wait in the outbox. The next call reads both shard counts from the pause, and the plan from shard 0's hash. It installs
-shards 1 to 3, switches the shard count, lifts the pause and updates the outbox rows. If Redis has lost the drafts in
-the meantime, the shards are installed without them: the consumer groups are recreated, and only history is missing.
+shards 1 to 3, switches the shard count, updates the outbox rows and lifts the pause. If Redis has lost the drafts in
+the meantime, the shards are installed without them: the consumer groups are recreated, and a repair resends the rows.
 
 **Files**
 
 1. ``resharding``: runs the steps in order, and implements those from installation onward. It first calls
-   ``key_prefix``, which checks that setting.
+   ``key_prefix``, which checks that setting. ``moved_rows`` updates the outbox.
 2. ``drafts``: the first phase, which can still be canceled.
 3. ``redis`` and ``reshard/sql.py``: the Redis commands and SQL queries.
 4. ``app/shard_counts.py``, ``base/deployment/layouts.py`` and ``base/deployment/redis/layout_cache.py``: how processes

@@ -4,9 +4,8 @@
 change. After that, it can only roll forward: install the remaining shards, update the shard count in the database, and
 lift the pause. Progress can be inferred from the pause and the shards, so the next call can finish an interrupted run.
 
-The last step points published outbox rows at their moved entries, after the stream has resumed. Until it finishes, the
-loss check ignores all moved entries (see ``given_up_until``). Afterward, it repairs them like any others if Redis loses
-them. The step is safe to repeat.
+Moved entries are sealed: the loss check ignores them (see ``given_up_until``) until ``moved_rows`` has updated their
+outbox rows, or the change is canceled. That happens before the stream resumes, unless the pause would get too long.
 """
 
 from __future__ import annotations
@@ -16,7 +15,6 @@ import dataclasses
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from datetime import timedelta
 
 from sqlalchemy.exc import SQLAlchemyError
 
@@ -31,20 +29,18 @@ from zzol_relay.base.errors import BrokerError, BrokerUnavailableError, Configur
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.formats import UnknownFormatError
-from zzol_relay.base.redis.keys import key_among, logical_stream, stream_keys
-from zzol_relay.recovery.losses.shard_state import BEGINNING, id_after, later
-from zzol_relay.recovery.losses.sql.verification import VerificationStore
+from zzol_relay.base.redis.keys import stream_keys
 from zzol_relay.recovery.moves.current_redis import why_not_current
 from zzol_relay.recovery.partners import has_entries, recent_deployments, shards_by_deployment
 from zzol_relay.reshard.drafts import POLL_INTERVAL_SECONDS, Change, Drafts, HasLostOffset, StartAgainError, change_id
 from zzol_relay.reshard.key_prefix import require_key_prefix
+from zzol_relay.reshard.moved_rows import update_moved_rows
 from zzol_relay.reshard.redis.shards import ReshardPlan, ShardMover, States
 from zzol_relay.reshard.sql import ReshardStore
 
 _MAX_SHARDS = 1024
 _CLOCK_TOLERANCE_SECONDS = 1.0
 """The clocks of a cluster's nodes always differ a little."""
-_CLOCK_STEP = timedelta(minutes=1)
 
 
 @dataclasses.dataclass
@@ -141,9 +137,7 @@ class Resharding:
         """Update outbox rows and stored procedures after the stream has resumed. Return whether anything changed."""
         keys = self._keys(self.shards)
         try:
-            rows = update_moved_rows(self.database, self._redis, keys, self._check_lock)
-            if rows:
-                self.progress(f"updated {rows:,} rows of the outbox")
+            rows = self._update_rows(keys)
             # This update waits for open transactions. Until it completes, the stored procedures still write rows for
             # the old shards, and the poller corrects them.
             return self._store.update_procedures(self.stream, keys) or rows > 0
@@ -152,6 +146,12 @@ class Resharding:
                 f"{_why(error)}. The stream works with its new shards, but run 'zzol-relay reshard {self.stream}"
                 f" {self.shards}' again, so that the outbox and the stored procedures are brought up to date"
             ) from error
+
+    def _update_rows(self, keys: Sequence[str], paused_for: str = "") -> int:
+        rows = update_moved_rows(self.database, self._redis, keys, self._check_lock, paused_for)
+        if rows:
+            self.progress(f"updated {rows:,} rows of the outbox")
+        return rows
 
     def _run_attempts(self, change: Change) -> None:
         while True:
@@ -192,6 +192,9 @@ class Resharding:
             raise ReshardError(f"{_why(error)}. The shards of {self.stream} were not changed") from error
 
     def _cancel(self) -> None:
+        if self._find_pause():
+            self._check_lock()
+            self._store.undo_seal(self._keys(self._current_shards()))
         self._resume()
         self._redis.discard(self._keys(1)[0])
 
@@ -207,6 +210,9 @@ class Resharding:
                     plan = self._install(change, pause, plan, states)
                     self._wait_for_processes(change, pause, plan, states)
                     self._install(change, pause, plan, states)
+                    # Don't keep the stream paused for a database error. The next update reports it.
+                    with contextlib.suppress(SQLAlchemyError):
+                        self._update_rows(change.new, paused_for=change_id(pause))
                     return self._resume()
                 except BrokerUnavailableError as error:
                     if change.has_timed_out():
@@ -321,62 +327,3 @@ def _why(error: BaseException) -> str:
     if isinstance(error, SQLAlchemyError):
         return f"database: {format_error(error)}"
     return str(error) or "interrupted"
-
-
-def update_moved_rows(
-    database: Database, redis: ShardMover, keys: Sequence[str], after_page: Callable[[], None]
-) -> int:
-    """Update the shard and entry ID of a stream's rows, given its new shards ``keys``. Return how many changed."""
-    store = ReshardStore(database)
-    checks = VerificationStore(database)
-    stream = logical_stream(keys[0])
-    views = redis.inspect(keys)
-    progress = checks.read()
-    plan = views[keys[0]].installed
-    sealed = id_after(plan.moved) if plan else ""
-    waiting = [key for key in keys if key in progress.shards and progress.shards[key].given_up_until == sealed]
-    if plan is None or plan.shards != len(keys) or not waiting:
-        return 0
-    now_ms = redis.now(keys[0])
-    retention_ms = LayoutStore(database).all()[stream].retention_ms
-    start_ms = max(0, now_ms - retention_ms) if retention_ms else 0
-    start = f"{start_ms}-0"
-    # For each shard, the ID from which every outbox row points to an existing entry. The loss check resumes there.
-    bounds = {key: later(start, redis.find_moved(key, ())[0] or sealed) for key in keys}
-    age = timedelta(milliseconds=now_ms - min(map(entry_order, bounds.values()))[0])
-    changed = 0
-    since = max(progress.now - age - _CLOCK_STEP, BEGINNING)
-    for page in checks.published_in({stream: since}, progress.now):
-        rows = {
-            row.id: row
-            for row in page
-            if row.entry_id
-            and entry_order(row.entry_id) < entry_order(sealed)
-            and row.stream_key.startswith(keys[0].rpartition(":")[0] + ":")
-        }
-        by_shard: dict[str, list[tuple[int, str]]] = {}
-        have_left: dict[str, list[tuple[str, str]]] = {}
-        for id_, channel, event_id in store.events(rows):
-            key = key_among(keys, channel if ":" in channel else event_id)
-            by_shard.setdefault(key, []).append((id_, event_id))
-            if key != rows[id_].stream_key:
-                have_left.setdefault(rows[id_].stream_key, []).append((channel, event_id))
-        for key, left in have_left.items():
-            redis.delete_dedup_keys(key, left)
-        locations = {}
-        for key, events in by_shard.items():
-            _, found = redis.find_moved(key, [(rows[id_].entry_id, event_id) for id_, event_id in events])
-            for (id_, _), entry_id in zip(events, found, strict=True):
-                row = rows[id_]
-                if not entry_id and row.stream_key in bounds:
-                    bounds[row.stream_key] = later(bounds[row.stream_key], id_after(row.entry_id))
-                elif entry_id and (key, entry_id) != (row.stream_key, row.entry_id):
-                    locations[row] = key, entry_id
-        changed += store.relocate(locations)
-        after_page()
-    # Keep a shard sealed if it has lost data in the meantime. Its newer events have already been republished, so
-    # republishing the moved ones would put them out of order.
-    ends = redis.inspect(keys)
-    intact = [key for key in waiting if ends[key].installed and ends[key].installed == views[key].installed]
-    store.unseal({key: bounds[key] for key in intact if entry_order(bounds[key]) < entry_order(sealed)}, sealed)
-    return changed

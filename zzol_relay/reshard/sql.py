@@ -20,7 +20,8 @@ from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import UNCLAIMED
 from zzol_relay.base.deployment.sql.instances import Instance, InstanceStore
 from zzol_relay.base.errors import ReshardError
-from zzol_relay.recovery.losses.shard_state import PublishedEntry, id_after, later
+from zzol_relay.recovery.losses.shard_state import PublishedEntry, ShardState, id_after, later
+from zzol_relay.recovery.losses.sql.verification import read_progress
 
 _UNSENT = (Status.PENDING.value, Status.IN_PROGRESS.value)
 _NEWEST_ROWS = 10_000
@@ -166,20 +167,39 @@ class ReshardStore:
         self._db.run("reshard", work)
 
     def seal(self, ends: Mapping[str, str]) -> None:
-        """Exempt each shard's entries up to the given ID from the loss check. They have been handled and will move."""
+        """Exempt each shard's entries up to the given ID from the loss check. They have been handled and will move.
+
+        The exempted range is added to ``left_out``, so that any command can undo this until the switch.
+        """
         c = self._t.shard.c
 
         def work(connection: Connection) -> None:
             self._invalidate_loss_checks(connection)
-            chosen = select(c.stream_key, c.given_up_until).where(c.stream_key.in_(ends))
-            known = {key: until or "" for key, until in connection.execute(chosen)}
+            known = read_progress(connection, self._db, ends).shards
             for key, end in sorted(ends.items()):
-                until = later(id_after(end), known.get(key, ""))
-                values = {"kept_from": id_after(end), "given_up_until": until}
+                state = known.get(key, ShardState())
+                left_out = orjson.dumps([*state.left_out, (later(state.kept_from, state.given_up_until, "0-1"), end)])
+                until = later(id_after(end), state.given_up_until)
+                values = {"kept_from": id_after(end), "given_up_until": until, "left_out": left_out}
                 if key in known:
                     connection.execute(update(self._t.shard).where(c.stream_key == key).values(values))
                 else:
                     connection.execute(self._t.shard.insert().values(stream_key=key, epoch="", **values))
+
+        self._db.run("reshard", work)
+
+    def undo_seal(self, keys: Collection[str]) -> None:
+        """Make the loss check cover these shards as it did before ``seal``, if they are sealed."""
+        t = self._t.shard
+
+        def work(connection: Connection) -> None:
+            self._invalidate_loss_checks(connection)
+            for key, state in sorted(read_progress(connection, self._db, keys).shards.items()):
+                for first, last in state.left_out:
+                    if id_after(last) == state.given_up_until:
+                        left_out = orjson.dumps([each for each in state.left_out if each != (first, last)])
+                        values = {"kept_from": first, "given_up_until": first, "left_out": left_out, "witness": None}
+                        connection.execute(update(t).where(t.c.stream_key == key).values(values))
 
         self._db.run("reshard", work)
 

@@ -71,6 +71,7 @@ class ShardView(NamedTuple):
         groups: For each consumer group, whether it has acknowledged every entry.
         drafted: The plan whose drafts are ready to install, if any.
         installed: The most recently installed plan, if any.
+        has_copy: Whether that plan was installed with the copied entries, which Redis may have lost before.
     """
 
     epoch: str
@@ -80,6 +81,7 @@ class ShardView(NamedTuple):
     groups: dict[str, bool]
     drafted: ReshardPlan | None
     installed: ReshardPlan | None
+    has_copy: bool
 
 
 class SnapshotInfo(NamedTuple):
@@ -117,11 +119,11 @@ class ShardMover(Fences):
         return {key: self._inspect(key) for key in keys}
 
     def _inspect(self, key: str) -> ShardView:
-        kind, drafted, installed, (epoch, last_id, _) = self.ask(
+        kind, drafted, (installed, moved_in), (epoch, last_id, _) = self.ask(
             key,
             ("TYPE", key),
             ("HGET", _ready(key), "plan"),
-            ("HGET", ShardKeys(key).shard, "plan"),
+            ("HMGET", ShardKeys(key).shard, "plan", "moved_in"),
             epoch_command(key, ""),
         )
         newest = ""
@@ -142,6 +144,7 @@ class ShardMover(Fences):
             groups=done,
             drafted=_read_plan(drafted),
             installed=_read_plan(installed),
+            has_copy=bool(moved_in),
         )
 
     def since_loss(self, key: str) -> float | None:
