@@ -65,7 +65,7 @@ class Game:
 @pytest.fixture
 def game(engine, make_relay, monkeypatch):
     monkeypatch.setattr(lost_states, "_WAIT_SECONDS", 0.0)
-    monkeypatch.setattr(lost_states, "_RECORD_TIMEOUT_SECONDS", 30.0)
+    monkeypatch.setattr(lost_states, "_OPTIONAL_QUERY_SECONDS", 30.0)
     monkeypatch.setattr(shard, "_GAP_WAIT_SECONDS", 0.0)
     monkeypatch.setattr(shard, "_ROUND_SECONDS", 0.1)
     return Game(engine, make_relay)

@@ -59,7 +59,7 @@ async def test_a_republish_adds_only_the_events_that_were_missing(remembered, re
     redis_client.xtrim(KEY, maxlen=0, approximate=False)
     await record(*range(3, 10))
     expected = [*range(3, 10)]
-    async with scores(relay) as projection:
+    async with scores(relay, incomplete_start="2026-01-01T00:00Z") as projection:
         assert projection["A"] == expected
 
     expected += [1, 2]

@@ -30,7 +30,7 @@ from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.keys import key_among
 from zzol_relay.base.reporting.tracebacks import redacting_exc_info
 from zzol_relay.base.telemetry import ListenerFailed
-from zzol_relay.projections.lost_states import LostStates
+from zzol_relay.projections.lost_states import LostStates, accepted_until
 from zzol_relay.projections.redis.store import ProjectionStore
 from zzol_relay.projections.shard import Context, ProjectionShard
 from zzol_relay.projections.sql.history import ProjectionHistory
@@ -59,6 +59,7 @@ class ProjectionDefinition(Generic[S]):
     name: str
     version: int
     incomplete_version: int | None
+    incomplete_start: str | None = None
     state: type[S]
     apply: Apply[S]
     timers: Callable[[S], Iterable[Timer]] | None
@@ -121,14 +122,16 @@ class Projection(Mapping[str, S]):
         )
         interval = min(_SNAPSHOT_INTERVAL_SECONDS, stream.retention / 5 or _SNAPSHOT_INTERVAL_SECONDS)
         history = ProjectionHistory(database, feed.settings, definition.name, definition.version)
+        accepted = 0.0 if definition.incomplete_start is None else accepted_until(definition.incomplete_start)
+        if definition.version == definition.incomplete_version:
+            accepted = math.inf
         self._context = Context(
             name=definition.name,
             version=definition.version,
             may_start_incomplete=definition.version in (1, definition.incomplete_version),
-            may_lose_states=definition.version == definition.incomplete_version,
             store=self._store,
             outbox=history.outbox,
-            lost_states=LostStates(definition.name, definition.version, self._store, history),
+            lost_states=LostStates(definition.name, definition.version, accepted, self._store, history),
             feed=feed,
             subscription=self._subscription,
             snapshot_interval=interval,
@@ -156,15 +159,15 @@ class Projection(Mapping[str, S]):
     async def start(self) -> Self:
         """Load the states and keep them up to date.
 
-        If Redis is unavailable, this method still returns, and the states are loaded once Redis is back. Without a
-        snapshot or ``incomplete_version``, the same goes for the database.
+        If Redis is unavailable, this method still returns, and the states are loaded once Redis is back. Without
+        ``incomplete_version``, the same goes for the database, unless a snapshot was saved since Redis last started.
 
         Returns:
             This projection.
 
         Raises:
-            ConfigurationError: A snapshot was saved with a different state type, a new ``version`` lacks some of the
-                stream's events, or Redis has lost the states and no process saves them within 30 seconds.
+            ConfigurationError: A snapshot was saved with a different state type, a new projection or ``version`` lacks
+                some of the stream's events, or Redis has lost states and no process saves them within 30 seconds.
         """
         if self._tasks and self._origin:
             self._origin.check_repeated_start(f"the projection {self.name!r}")

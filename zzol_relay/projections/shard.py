@@ -21,9 +21,8 @@ import msgspec
 
 from zzol_relay.base.background.loops import LoopHealth
 from zzol_relay.base.background.tasks import LoopLocal, wait_for_event
-from zzol_relay.base.database.connections.errors import is_denied
-from zzol_relay.base.errors import BrokerUnavailableError, ConfigurationError, SchemaError
-from zzol_relay.base.events.entry_ids import entry_order
+from zzol_relay.base.errors import BrokerUnavailableError, ConfigurationError
+from zzol_relay.base.events.entry_ids import entry_order, id_before
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.keys import key_among, stream_keys
@@ -35,6 +34,7 @@ from zzol_relay.projections.redis.store import Header, Lease, Page, ProjectionSt
 from zzol_relay.projections.state_type import InvalidState, StateType, is_other_type
 from zzol_relay.projections.states import Apply, Change, States
 from zzol_relay.projections.timers import Timer, Timers
+from zzol_relay.recovery.losses.shard_state import later
 from zzol_relay.recovery.losses.sql.trimmed_rows import TrimmedRows
 from zzol_relay.subscriptions.seen_events import SeenEvents
 from zzol_relay.subscriptions.shard import LiveShard
@@ -71,8 +71,6 @@ class Context(Generic[S]):
     version: int
     may_start_incomplete: bool
     """Whether a shard without a snapshot may start from the entries that the stream still has."""
-    may_lose_states: bool
-    """Whether it may do so even if it had a snapshot that Redis has lost."""
     store: ProjectionStore
     outbox: TrimmedRows
     lost_states: LostStates
@@ -238,6 +236,7 @@ class ProjectionShard(Generic[S]):
 
     async def _round(self) -> None:
         context = self._context
+        await context.lost_states.check_first_start(context.feed.keys, self.timers.clock.now())
         lease = await context.store.lease(self.key, _LEASE_SECONDS, used=self._is_used())
         self.timers.clock.set(lease.now)
         self.timers.owner = lease.owner
@@ -358,8 +357,14 @@ class ProjectionShard(Generic[S]):
                 raise BrokerUnavailableError("Redis was away or lost entries while the shard was loaded")
 
         states, basis, saved = await self._starting_states(epoch)
-        while (has_no_snapshot := saved is not None and not saved.epoch) and await self._wait_for_lost_snapshot():
+        while saved is not None and saved.header.epoch != epoch and await self._wait_for_lost_states(states, saved):
             states, basis, saved = await self._starting_states(epoch)
+        if saved is not None and states.incomplete:
+            _log.warning(
+                "the projection's snapshot is incomplete: some entries were trimmed or lost before they were applied",
+                extra={"key": self.key},
+            )
+        has_no_snapshot = saved is not None and not saved.header.epoch
         is_new = has_no_snapshot and context.may_start_incomplete
         while True:
             page = await context.store.entries(self.key, states.position)
@@ -396,7 +401,7 @@ class ProjectionShard(Generic[S]):
         self.states = states
         self._epoch = epoch
         self._basis = basis
-        self._saved = saved
+        self._saved = None if saved is None else saved.header
         self._is_ahead_of_feed = entry_order(states.position) > entry_order(self._live.position)
         self.pre_reshard_states = {}
         self._waiting_since = None
@@ -407,21 +412,27 @@ class ProjectionShard(Generic[S]):
         context.loaded()
         return True
 
-    async def _wait_for_lost_snapshot(self) -> bool:
-        """See ``LostStates.wait_for_snapshot``. While the database can't answer, every load fails and is retried."""
-        if self._context.may_lose_states:
-            return False
-        began = self._live.check.lost_to
-        try:
-            return await self._context.lost_states.wait_for_snapshot(self.key, began, self.timers.clock.now())
-        except Exception as error:
-            # An application that publishes only direct events may lack the relay's tables, or access to them.
-            if isinstance(error, SchemaError) or is_denied(error):
-                return False
-            raise
+    async def _wait_for_lost_states(self, states: States[S], saved: SnapshotMetadata) -> bool:
+        """Check a snapshot from an earlier epoch, or the lack of one. Return True if a newer one has appeared.
 
-    async def _starting_states(self, epoch: str) -> tuple[States[S], Basis, Header | None]:
-        """Return the states to resume from, their basis, and their snapshot header (None if they came from memory)."""
+        See ``LostStates``. While the database can't answer, every load fails and is retried.
+        """
+        lost_states = self._context.lost_states
+        began = self._live.check.lost_to
+        now = self.timers.clock.now
+        # Whoever saved the snapshot has dealt with the losses before its epoch.
+        after = later(states.position, saved.began)
+        if saved.header.epoch:
+            # The load fetches a gap's events from the outbox, whether they were trimmed or lost.
+            gap = self._gap_before(await self._context.store.entries(self.key, states.position), states)
+            after = after if gap is None else later(after, id_before(gap.before))
+        if not lost_states.accepts(began):
+            return await lost_states.wait_for_snapshot(self.key, saved.header, after, began, now)
+        states.incomplete |= await lost_states.is_incomplete(self.key, saved.header, after, began, now())
+        return False
+
+    async def _starting_states(self, epoch: str) -> tuple[States[S], Basis, SnapshotMetadata | None]:
+        """Return the states to resume from, their basis, and their snapshot (None if they came from memory)."""
         context = self._context
         check = self._live.check
         metadata, data = await context.store.read(self.key)
@@ -458,12 +469,7 @@ class ProjectionShard(Generic[S]):
             if header.epoch and (metadata.shards or check.shards) not in (0, self._shards):
                 self._take_from_other_layout(states, is_sure=bool(metadata.shards))
             states.seen.lost(check.lost_to)
-        if states.incomplete:
-            _log.warning(
-                "the projection's snapshot is incomplete: some entries were trimmed before they could be applied",
-                extra={"key": self.key},
-            )
-        return states, basis, header
+        return states, basis, metadata
 
     def _take_from_other_layout(self, states: States[S], *, is_sure: bool) -> None:
         """Handle a snapshot that predates a resharding and reappeared when Redis was restored.

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from zzol_relay.base.batches import batched
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.redis.connections.async_client import AsyncClient
 from zzol_relay.base.redis.connections.cluster import cluster_url
@@ -119,9 +120,17 @@ class ProjectionStore:
             metadata = SnapshotMetadata(header)
         return metadata, states
 
-    async def has_snapshot(self, shard: str) -> bool:
+    async def header(self, shard: str) -> Header:
         (header,) = await self._client(shard).execute(("HGET", shard + self._suffix, "snapshot"))
-        return bool(header)
+        return _header(header)
+
+    async def lacks_any(self, shard: str, entry_ids: Sequence[str]) -> bool:
+        """Return whether any of these entries is missing from the shard."""
+        for some in batched(entry_ids, _ENTRIES_PER_PAGE):
+            lookups = (("XRANGE", shard, each, each) for each in some)
+            if not all(await self._client(shard).execute(*lookups, wait=self._settings.redis_timeout)):
+                return True
+        return False
 
     async def epoch_and_birth(self, shard: str) -> tuple[str, str]:
         ((epoch, birth),) = await self._client(shard).execute(("HMGET", ShardKeys(shard).shard, "epoch", "birth"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterator
 from contextlib import suppress
 
 from sqlalchemy import Connection, select, update
@@ -11,9 +12,11 @@ from sqlalchemy.exc import IntegrityError
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
+from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.keys import logical_stream
 from zzol_relay.recovery.losses import rules
 from zzol_relay.recovery.losses.shard_state import Holdings, ShardState, earlier, id_after, later
+from zzol_relay.recovery.losses.sql.repair import RepairStore
 from zzol_relay.recovery.losses.sql.trimmed_rows import TrimmedRows
 from zzol_relay.recovery.losses.sql.verification import read_progress
 
@@ -55,20 +58,37 @@ class ProjectionHistory:
         if self._birth_of(key, self._version) != birth:
             self._db.run_autocommit("projection", work)
 
-    def has_unrepaired_events(self, key: str, before: str, now_ms: int) -> bool:
-        """Return whether the outbox has an event with an entry ID below ``before`` that no repair will resend."""
+    def unrepaired_entries(self, key: str, after: str, before: str, now_ms: int) -> Iterator[list[str]]:
+        """Yield pages of the IDs strictly between these two of recorded entries that no repair would resend."""
+        if self._db.is_in_memory:
+            return
         if self._settings.restore != "manual":
             before = earlier(before, self._repaired_from(key, now_ms))
-        return any(self.outbox.find(key, "0-0", before, now_ms))
+        if entry_order(after) >= entry_order(before):
+            return
+        yield from map(list, self.outbox.find(key, after, before, now_ms))
+        # After a long outage, the rows may be gone. Read the witnesses last, since the cleanup follows the loss check.
+        stream = logical_stream(key)
+        state = self._state(key)
+        witnesses = [state.witness.entry_id, *(last for _, last in state.left_out)]
+        kept_ms = round(1000 * RepairStore(self._db).kept_for(stream, self._settings.retention))
+        before = earlier(before, f"{max(0, now_ms - kept_ms)}-0")
+        old = [each for each in witnesses if entry_order(after) < entry_order(each) < entry_order(before)]
+        channel = self._db.tables.channel.c.channel
+        recorded = select(channel).where(channel.like(stream.replace("_", "/_") + ":%", escape="/"))
+        if old and self._db.read("projection", recorded.limit(1)):
+            yield old
 
     def _repaired_from(self, key: str, now_ms: int) -> str:
         """Return the entry ID from which a repair resends every lost event, even if it hasn't run yet."""
-        progress = self._db.run("projection", lambda connection: read_progress(connection, self._db, [key]))
         layout = LayoutStore(self._db).all().get(logical_stream(key))
         holdings = Holdings(now_ms, first="", last_id="0-0", needs=None, trim_ms=layout.trim_ms if layout else 0)
-        state = progress.shards.get(key, ShardState())
-        state = rules.before_search(state, holdings, layout.retention_ms if layout else 0)
+        state = rules.before_search(self._state(key), holdings, layout.retention_ms if layout else 0)
         return later(state.kept_from, state.given_up_until, *(id_after(last) for _, last in state.left_out))
+
+    def _state(self, key: str) -> ShardState:
+        progress = self._db.run("projection", lambda connection: read_progress(connection, self._db, [key]))
+        return progress.shards.get(key, ShardState())
 
     def _birth_of(self, key: str, version: int) -> str:
         c = self._db.tables.lease.c
