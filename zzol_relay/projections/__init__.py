@@ -52,7 +52,7 @@ While Redis is out of memory, processes can still load states and save snapshots
 2. ``shard``: the maintenance loop, which runs once a second to take the lease, save and load.
 3. ``states``: applies entries to the states, and remembers recent changes.
 4. ``basis``: ranks copies of the states after data loss. ``gaps`` recovers trimmed entries. ``lost_states`` refuses to
-   start from nothing if every copy is lost, using the queries in ``sql``.
+   start if the states would lack lost or trimmed events, using the queries in ``sql``.
 5. ``state_type``: serializes states as JSON and validates their type. ``new_parts`` selects the parts to validate.
 6. ``timers``: publishes the events that the states schedule.
 7. ``redis``: stores the snapshot and the lease, using ``save.lua`` and ``lease.lua``.
