@@ -20,8 +20,6 @@ The excuses, each with what it applies to and what it allows:
 - ``handling lost`` (direct events at the consumer): A setback erased the handler's writes, and the event can't be
   handled again because Redis no longer has it.
 - ``trimmed`` (streams): An entry is missing because it's older than the retention period.
-- ``lost in a change of shards`` (streams): An entry is missing because Redis lost data while resharding was moving
-  entries. Every reader must still have received the event.
 - ``told to load again`` (clients): A client misses events and then reloads its room. It must receive no later event
   before that reload.
 - ``not recovered on a durable stream`` (direct events at durable clients): A direct event is missing, because durable
@@ -73,9 +71,6 @@ addition:
 
 ``trimmed`` requires the channel's older entries to be gone too, because trimming deletes the oldest first. This
 condition is waived if Redis also lost data.
-
-``lost in a change of shards`` covers only entries that were being moved, not those added after the data loss or the
-resharding.
 
 ``sending forgotten`` takes two faults. Redis must have lost the event's first entry. The outbox row must also look
 unpublished, either because a setback reverted it or because the publisher was killed before updating it. If the
@@ -218,11 +213,6 @@ class Excuse(enum.Enum):
         "trimmed",
         "running/failovers.md",
         "resends only events that are within the stream's retention period",
-    )
-    LOST_IN_THE_SWITCH = (
-        "lost in a change of shards",
-        "running/maintenance.md",
-        "while the command switches shards, the moved events are not sent again",
     )
     RELOADED = ("told to load again", "concepts/guarantees.md", "and must reload its state")
     NOT_RECOVERED = (

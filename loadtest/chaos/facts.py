@@ -26,7 +26,6 @@ __all__ = [
     "Listed",
     "Loss",
     "Period",
-    "Reshard",
     "Row",
     "Scheduled",
     "Setback",
@@ -77,19 +76,6 @@ class Loss(NamedTuple):
 
     at: float
     key: str
-
-
-class Reshard(NamedTuple):
-    """A resharding operation. It started moving entries at ``began``, and the command had finished by ``over``.
-
-    If a setback undid its last steps, and a later command found that Redis had lost the moved entries in the meantime,
-    ``lost_by`` is the time of that report.
-    """
-
-    stream: str
-    began: float
-    over: float
-    lost_by: float = 0.0
 
 
 class Scheduled(NamedTuple):
@@ -287,7 +273,6 @@ class Evidence:
     - ``expired_claims``: the times at which a worker requeued rows that a poller had claimed but never marked.
     - ``setbacks``: the failovers and restores in which the database lost commits.
     - ``possible_restores``: when the database server restarted or changed, if Redis may also have lost data.
-    - ``reshards``: the resharding operations.
     """
 
     committed: Collection[str]
@@ -329,7 +314,6 @@ class Evidence:
     redis_of: Mapping[tuple[str, str], str] = dataclasses.field(default_factory=dict)
     heard_at: Mapping[tuple[str, str], float] = dataclasses.field(default_factory=dict)
     scheduled: Sequence[Scheduled] = ()
-    reshards: Sequence[Reshard] = ()
     calls: Mapping[str, Sequence[Call]] = dataclasses.field(default_factory=dict)
     settled: Handled | None = None
     receipts: Mapping[str, str | None] = dataclasses.field(default_factory=dict)
@@ -358,26 +342,6 @@ class Evidence:
             return False
         is_too_old = time_of(entry_id) < self.kept_from.get(channel.partition(":")[0], 0.0)
         return is_too_old and not self._would_leave_a_hole(channel, entry_id)
-
-    def may_be_lost_in_resharding(self, channel: str, entry_id: str) -> bool:
-        """Return whether Redis lost data during a resharding operation that moved this entry.
-
-        Entries added after the loss don't qualify: they were moved by a later attempt, if at all.
-        """
-        if not entry_id:
-            return False
-        sent = time_of(entry_id)
-        stream = channel.partition(":")[0]
-        moved_by = [one for one in self.reshards if one.stream == stream and sent < one.over]
-        has_met_a_loss = any(
-            during(self.lossy, max(one.began, sent), one.over) or self._losses_while_reopened(one, sent)
-            for one in moved_by
-        )
-        return has_met_a_loss and not self._would_leave_a_hole(channel, entry_id)
-
-    def _losses_while_reopened(self, reshard: Reshard, sent: float) -> list[Period]:
-        undoing = (one.began for one in self.setbacks if one.since < reshard.over < one.over)
-        return during(self.lossy, max(sent, min(undoing, default=math.inf)), reshard.lost_by)
 
     def _would_leave_a_hole(self, channel: str, entry_id: str) -> bool:
         """Return whether the channel still has an older entry, and no loss could explain this entry's absence."""

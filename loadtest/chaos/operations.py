@@ -15,7 +15,6 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 import msgspec
 from sqlalchemy.exc import SQLAlchemyError
 
-from loadtest.chaos.facts import Reshard
 from loadtest.chaos.shared import DURABLE, MAX_SHARDS, ActionLog
 from zzol_relay import Relay, RelayError, Settings, Stream
 from zzol_relay.base.deployment.pauses import PauseKind
@@ -42,7 +41,6 @@ class Operator:
         self._shards = {stream.name: stream.shards for stream in streams}
         self._deadline = math.inf
         self._paused: set[PauseKind] = set()
-        self.reshards: list[Reshard] = []
         self.actions: dict[str, Callable[[float], None]] = {
             "pause-consumer": lambda seconds: self._pause("consumer", "chaos", seconds),
             "pause-room": lambda seconds: self._pause("stream", "room", seconds),
@@ -118,21 +116,10 @@ class Operator:
         shards = self._shards[stream]
         # Increase the timeout on retries: on a busy machine, the consumer needs a longer pause to catch up.
         timeouts = itertools.chain((8.0, 16.0, 30.0, 60.0), itertools.repeat(120.0))
-        moving: list[float] = []
-
-        def progress(line: str) -> None:
-            self._log.write(line)
-            if line.startswith("moving "):
-                moving.append(time.time())
-            elif line.startswith("Redis has lost the moved entries") and not moving:
-                for index in [index for index, one in enumerate(self.reshards) if one.stream == stream][-1:]:
-                    self.reshards[index] = self.reshards[index]._replace(lost_by=time.time())
-
         self._retry(
             f"reshard {stream} {shards}",
-            lambda relay: relay.reshard(stream, shards, timeout=next(timeouts), progress=progress),
+            lambda relay: relay.reshard(stream, shards, timeout=next(timeouts), progress=self._log.write),
         )
-        self.reshards += [Reshard(stream, since, time.time()) for since in moving[:1]]
 
     def _retry(self, what: str, command: Callable[[Relay], object]) -> None:
         while True:

@@ -441,7 +441,6 @@ def _gather(
         acknowledged={reader: scanner.acknowledged[group] for reader, group in _GROUPS.items()},
         copies=_copies(happened),
         kept_from=kept_from,
-        reshards=operator.reshards.copy(),
         alerts=alerts,
         notices=notices,
         lossy=lossy,

@@ -172,8 +172,6 @@ def _excuse_for_absence(evidence: Evidence, channel: str, entry_id: str) -> Excu
     """Return the excuse for this entry being absent from the streams at the end of the run, or None."""
     if evidence.may_be_trimmed(channel, entry_id):
         return Excuse.TRIMMED
-    if evidence.may_be_lost_in_resharding(channel, entry_id):
-        return Excuse.LOST_IN_THE_SWITCH
     return None
 
 

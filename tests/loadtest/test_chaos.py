@@ -19,7 +19,7 @@ from loadtest.chaos.shared import ActionLog
 from loadtest.chaos.verdict import verify
 from loadtest.cli import app
 from tests.loadtest.planted_faults import FAULTS, plant
-from zzol_relay import Relay, Settings, Stream
+from zzol_relay import Settings
 from zzol_relay.base.database.failed_attempts import FailedAttempt, record_attempts
 from zzol_relay.base.reporting.error_report import ErrorReport
 
@@ -68,22 +68,6 @@ def test_retries_are_an_alert_unless_redis_has_lost_all_their_events(
     for lost, alerted in ((ids[:2], True), (ids, False)):
         alerts, _ = operator.status(set(map(str, lost)))
         assert any("will be retried" in each for each in alerts) == alerted
-
-
-@pytest.mark.parametrize("has_lost", [True, False])
-def test_a_resharding_that_a_setback_reopened_lasts_until_it_is_finished(has_lost, monkeypatch, tmp_path):
-    finishing = ["a change from 1 to 6 shards was interrupted"]
-    if has_lost:
-        finishing.append("Redis has lost the moved entries and projection states")
-    calls = iter([["moving 117 entries, 0 states and 0 groups"], finishing])
-    monkeypatch.setattr(Relay, "reshard", lambda *_, timeout, progress: list(map(progress, next(calls))))
-    settings = Settings(database_url=f"sqlite:///{tmp_path}/unused.db")
-    operator = Operator(settings, [Stream(name="chat")], ActionLog(tmp_path / "log"), 0)
-    operator.actions["reshard-chat"](0)
-    (first,) = operator.reshards
-    operator.change_shards_again()
-    (last,) = operator.reshards
-    assert (last.began, last.over, last.lost_by > first.over) == (first.began, first.over, has_lost)
 
 
 @pytest.mark.regular

@@ -15,7 +15,6 @@ from loadtest.chaos.facts import (
     Got,
     Handled,
     Listed,
-    Reshard,
     Row,
     Scheduled,
     Setback,
@@ -140,15 +139,6 @@ PAST_THE_SETBACK = Evidence(
     listed=[back.U],
     undone_alert=True,
 )
-IN_THE_SWITCH = replace(
-    plain.GOOD, entries=entries("tip c"), lossy=[RESTORE], reshards=[Reshard("room", began=3.2, over=4.5)]
-)
-REOPENED = replace(
-    IN_THE_SWITCH,
-    lossy=[(4.8, 4.9)],
-    reshards=[Reshard("room", began=3.2, over=4.5, lost_by=9.0)],
-    setbacks=[Setback(4.4, 4.7, 4.75, {})],
-)
 SENT_AGAIN = Evidence(
     **sent_again_as("6000-0"),
     notices={"repaired"},
@@ -262,44 +252,6 @@ PLANTED = [
         UNHANDLED,
         {"handled": handled("a b tap tip c")},
         "consumer out_of_order tap",
-    ),
-    Planted(
-        Excuse.LOST_IN_THE_SWITCH,
-        "the entry is newer than the loss",
-        IN_THE_SWITCH,
-        {"entries": [], "reshards": [Reshard("room", began=3.2, over=5.5)]},
-        "outbox lost c",
-    ),
-    Planted(
-        Excuse.LOST_IN_THE_SWITCH,
-        "the entry is newer than the change",
-        IN_THE_SWITCH,
-        {"entries": [], "lossy": [(3.4, 5.5)]},
-        "outbox lost c",
-    ),
-    Planted(
-        Excuse.LOST_IN_THE_SWITCH,
-        "the entry is newer than a change that was reopened",
-        REOPENED,
-        {"entries": [], "lossy": [(5.4, 5.5)]},
-        "outbox lost c",
-    ),
-    Planted(
-        Excuse.LOST_IN_THE_SWITCH,
-        "the loss came before the reopening",
-        REOPENED,
-        {"lossy": [(4.55, 4.6)]},
-        "outbox lost b",
-    ),
-    Planted(
-        Excuse.LOST_IN_THE_SWITCH, "the loss came afterwards", IN_THE_SWITCH, {"lossy": [(4.6, 4.7)]}, "outbox lost b"
-    ),
-    Planted(
-        Excuse.LOST_IN_THE_SWITCH,
-        "another stream has changed",
-        IN_THE_SWITCH,
-        {"reshards": [Reshard("chat", began=3.2, over=4.5)]},
-        "outbox lost b",
     ),
     Planted(
         Excuse.TRIMMED,
