@@ -50,7 +50,7 @@ class Resharding:
     database: Database
     servers: Servers
     settings: Settings
-    check_for_losses: Callable[[], None]
+    check_for_losses: Callable[[], object]
     has_lost_offset: HasLostOffset
     stream: str
     shards: int

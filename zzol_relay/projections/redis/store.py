@@ -121,7 +121,8 @@ class ProjectionStore:
         return metadata, states
 
     async def header(self, shard: str) -> Header:
-        (header,) = await self._client(shard).execute(("HGET", shard + self._suffix, "snapshot"))
+        ((header, mark),) = await self._client(shard).execute(("HMGET", shard + self._suffix, "snapshot", "format"))
+        check_format(mark, key=shard + self._suffix)
         return _header(header)
 
     async def lacks_any(self, shard: str, entry_ids: Sequence[str]) -> bool:
