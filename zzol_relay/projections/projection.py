@@ -290,7 +290,7 @@ class Projection(Mapping[str, S]):
 
         Returns:
             The time in Unix milliseconds on Redis's clock. For a shard that was never rewound, this is when Redis
-            created it. It is 0 if the shard isn't loaded in this process.
+            created it, and resharding counts as a rewind. It is 0 if the shard isn't loaded in this process.
         """
         states = self._shard(key).states
         return 0 if states is None else states.rewound_at

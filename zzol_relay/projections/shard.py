@@ -460,7 +460,9 @@ class ProjectionShard(Generic[S]):
         states.seen = metadata.seen or states.seen
         states.count = metadata.count
         states.incomplete = metadata.incomplete
-        states.rewound_at = metadata.rewound_at if header.epoch == epoch else entry_order(check.lost_to)[0]
+        # Resharding and earlier releases save no such time, so assume the latest one that is possible.
+        is_known = header.epoch == epoch and metadata.rewound_at
+        states.rewound_at = metadata.rewound_at if is_known else entry_order(check.lost_to)[0]
         if header.position == check.moved:
             states.count = check.moved_count
         elif header.position == "0-0":
