@@ -151,14 +151,14 @@ from __future__ import annotations
 
 import collections
 import dataclasses
-import enum
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Literal, NamedTuple
 
 from loadtest.chaos.facts import Finding
 from loadtest.chaos.shared import MIN_UNDONE_EVENTS
+from loadtest.harness.excuses import CHAOS_EXCUSES, Excuse
 
-__all__ = ["Account", "Case", "Excuse", "Remark", "Topic", "count", "coverage_gaps", "uses"]
+__all__ = ["Account", "Case", "Remark", "Topic", "count", "coverage_gaps", "uses"]
 
 Topic = tuple[str, Literal["recorded", "direct"]]
 """A delivery path (a row of the verdict), and a kind of event."""
@@ -175,99 +175,6 @@ _MIN_VERIFIED_SHARES = {
     "ordinary_client": 0.25,
 }
 """The minimum share of each reader's events to verify. It is lower for clients, which go offline on purpose."""
-
-
-class Excuse(enum.Enum):
-    """An allowed anomaly: a reason why an event may be missing, late, repeated or undone.
-
-    Each value consists of a label for the report, the manual page that allows the anomaly, and a quote from that page.
-    The module's docstring has the exact conditions.
-    """
-
-    LOST_BY_REDIS = (
-        "lost by Redis",
-        "running/failovers.md",
-        "If Redis loses a direct event, it's gone, even for consumers",
-    )
-    OTHER_REDIS = (
-        "on the other Redis",
-        "concepts/rare-limits.md",
-        "receives direct events only from its own",
-    )
-    REPEATED_BY_SENDER = (
-        "repeated by its sender",
-        "concepts/rare-limits.md",
-        "A retry with `once=True` can arrive twice",
-    )
-    OLDER_COPY = (
-        "back with an older copy",
-        "concepts/rare-limits.md",
-        "One can arrive late, if Redis reverts to an older copy",
-    )
-    HANDLING_LOST = (
-        "handling lost",
-        "running/failovers.md",
-        "A direct event is handled again only if Redis still has it",
-    )
-    TRIMMED = (
-        "trimmed",
-        "running/failovers.md",
-        "resends only events that are within the stream's retention period",
-    )
-    RELOADED = ("told to load again", "concepts/guarantees.md", "and must reload its state")
-    NOT_RECOVERED = (
-        "not recovered on a durable stream",
-        "concepts/guarantees.md",
-        "Direct events on a [durable stream]",
-    )
-    UNDONE = (
-        "undone",
-        "running/failovers.md",
-        "Clients, subscriptions, projections and webhooks may already have received it",
-    )
-    SLIPPED_IN = (
-        "slipped in",
-        "concepts/rare-limits.md",
-        "if the new 6 reaches Redis before the relay notices the failover, Redis accepts it",
-    )
-    RECORDED_AGAIN = (
-        "recorded again",
-        "concepts/rare-limits.md",
-        "can reach a subscription twice,** unless its channel has no key. A projection applies it only once",
-    )
-    SENT_AGAIN = (
-        "trimmed and sent again",
-        "concepts/rare-limits.md",
-        "other readers see it after newer events",
-    )
-    FORGOTTEN_SENDING = (
-        "sending forgotten",
-        "concepts/rare-limits.md",
-        "and Redis then loses the event, the relay sends it again as if for the first time",
-    )
-    GONE_BEFORE_THE_LOOK = (
-        "gone before the relay looked",
-        "running/failovers.md",
-        "Redis trimmed or lost it before the worker looked",
-    )
-    BEFORE_THE_SUBSCRIPTION = (
-        "older than the subscription",
-        "concepts/rare-limits.md",
-        "A subscription skips a repaired event that was first sent before it started",
-    )
-    LEFT_BEHIND = (
-        "left behind in a move",
-        "running/failovers.md",
-        "After a move to another Redis, a projection includes only those events",
-    )
-
-    def __init__(self, title: str, page: str, words: str) -> None:
-        self.title = title
-        self.page = page
-        self.words = words
-
-    def __str__(self) -> str:
-        return self.title
 
 
 class Case(NamedTuple):
@@ -312,7 +219,7 @@ def count(cases: Iterable[Case], direct: Collection[str]) -> dict[Topic, Account
 
 def uses(accounts: Mapping[Topic, Account]) -> dict[Excuse, int]:
     """Return how many events each excuse covered across all readers, including excuses that were never used."""
-    return {excuse: sum(account.excused.get(excuse, 0) for account in accounts.values()) for excuse in Excuse}
+    return {excuse: sum(account.excused.get(excuse, 0) for account in accounts.values()) for excuse in CHAOS_EXCUSES}
 
 
 def coverage_gaps(

@@ -19,11 +19,12 @@ import itertools
 import math
 from collections.abc import Iterator, Sequence
 
-from loadtest.chaos.accounts import Case, Excuse, Remark
+from loadtest.chaos.accounts import Case, Remark
 from loadtest.chaos.delivery import arrivals, direct_in_order, repeat_of
 from loadtest.chaos.facts import Client, Direct, Finding, Got, Span, during, time_of
 from loadtest.chaos.history import History, Version
 from loadtest.chaos.shared import TAPS
+from loadtest.harness.excuses import Excuse
 from zzol_relay.base.events.entry_ids import entry_order
 
 __all__ = ["verify_clients"]

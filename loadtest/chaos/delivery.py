@@ -12,9 +12,10 @@ import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from loadtest.chaos.accounts import Case, Excuse, Remark
+from loadtest.chaos.accounts import Case, Remark
 from loadtest.chaos.facts import Direct, Evidence, Finding, Period, during, time_of
 from loadtest.chaos.history import History
+from loadtest.harness.excuses import Excuse
 from zzol_relay.base.events.entry_ids import entry_order
 
 __all__ = [

@@ -12,12 +12,13 @@ import collections
 import dataclasses
 from collections.abc import Iterable, Iterator, Sequence
 
-from loadtest.chaos.accounts import Case, Excuse, Remark
+from loadtest.chaos.accounts import Case, Remark
 from loadtest.chaos.delivery import Arrival, arrivals, direct_in_order, excuse_for_losses, once_in_order, owed_direct
 from loadtest.chaos.facts import Direct, Evidence, Finding, Handled, Period, during, mark_of, time_of
 from loadtest.chaos.history import History
 from loadtest.chaos.on_loss import OnLoss
 from loadtest.chaos.undone_verdict import surviving_deliveries, surviving_posts, surviving_state
+from loadtest.harness.excuses import Excuse
 from zzol_relay.base.events.entry_ids import entry_order
 
 __all__ = ["verify_consumer", "verify_projection", "verify_subscription", "verify_webhook"]

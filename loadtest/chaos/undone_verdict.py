@@ -25,10 +25,11 @@ import collections
 from collections.abc import Iterator, Sequence
 from typing import Generic, NamedTuple, TypeVar
 
-from loadtest.chaos.accounts import Case, Excuse, Remark
+from loadtest.chaos.accounts import Case, Remark
 from loadtest.chaos.facts import Applied, Evidence, Finding, Listed, Setback, mark_of, time_of
 from loadtest.chaos.history import History
 from loadtest.chaos.on_loss import OnLoss
+from loadtest.harness.excuses import Excuse
 
 __all__ = [
     "posted_too_late",

@@ -15,7 +15,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from loadtest.chaos.accounts import Account, Case, Excuse, Remark, Topic, count
+from loadtest.chaos.accounts import Account, Case, Remark, Topic, count
 from loadtest.chaos.client_verdict import verify_clients
 from loadtest.chaos.delivery import Order, arrivals, excuse_for_losses, owed_direct
 from loadtest.chaos.facts import Entry, Evidence, Finding
@@ -24,6 +24,7 @@ from loadtest.chaos.reader_verdict import verify_consumer, verify_projection, ve
 from loadtest.chaos.scheduled_verdict import verify_scheduled
 from loadtest.chaos.task_verdict import verify_tasks
 from loadtest.chaos.undone_verdict import verify_undone, void_entries
+from loadtest.harness.excuses import Excuse
 
 __all__ = ["KINDS", "PATHS", "Evidence", "Verdict", "examine", "verify"]
 

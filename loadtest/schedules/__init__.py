@@ -8,7 +8,7 @@ schedule runs without waiting, is reproducible, and can be shrunk to a minimal f
 1. ``steps`` defines the possible steps. ``plan`` picks them for a seed, as does ``replay_plan`` for ``--replays``.
 2. ``world`` runs the steps, while ``ledger`` tracks what the application committed. ``dead_letters`` simulates a
    failing handler and an operator, and ``backend`` receives webhook requests.
-3. ``verdict`` checks the final state (``end``) against the guarantees. ``excuses`` lists the documented exceptions.
+3. ``verdict`` checks the final state (``end``) against the guarantees. ``excuses`` allows the documented exceptions.
 4. ``search`` runs a schedule and shrinks it if it fails. ``command`` loops over the seeds and prints the results.
 
 These modules replace threads and real time:

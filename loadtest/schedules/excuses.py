@@ -1,7 +1,6 @@
 """Decide whether a documented limit (an *excuse*) explains a violated guarantee.
 
-An excuse applies only if its cause affected the event in question. Each ``Excuse`` holds a documentation page and a
-quote from it. Tests check that the quote is on the page, and plant a violation for each excuse.
+An excuse applies only if its cause affected the event in question. ``harness/excuses.py`` lists them.
 
 - A *setback* is a database failover or restore that loses commits.
 - An event is *undone* if the database lost its commit. The relay *lists* such events' stream entries in a table.
@@ -14,8 +13,8 @@ from __future__ import annotations
 
 import itertools
 import math
-from enum import Enum
 
+from loadtest.harness.excuses import Excuse
 from loadtest.schedules.end import End, Row
 from loadtest.schedules.ledger import LedgerEvent, Overlap
 from loadtest.schedules.process import Subscriber
@@ -25,39 +24,6 @@ from loadtest.schedules.steps import CONSUMER_LEASE_SECONDS, MAX_ATTEMPTS, Scrip
 _LATE_SEND_SECONDS = 60
 _DEDUP_WINDOW = 600
 _FOLLOW_UP_SECONDS = 120
-
-
-class Excuse(Enum):
-    PAST_RETENTION = (
-        "concepts/guarantees.md",
-        "events that are within the stream's retention period or that a consumer still needs",
-    )
-    REFUSED = ("concepts/rare-limits.md", "The event becomes a dead letter after `max_attempts` failures")
-    CLEANED_UP = ("concepts/rare-limits.md", "has deleted the events, because a consumer is over a week behind")
-    CANNOT_TELL = (
-        "concepts/rare-limits.md",
-        "the worker can't always tell whether the cleanup has deleted the lost events",
-    )
-    FORGOTTEN = ("concepts/rare-limits.md", "It is added a second time, and consumers skip it")
-    MARKING_LOST = ("concepts/rare-limits.md", "has passed and the worker hasn't detected the restore")
-    TRIMMED_UNREAD = ("api/relay.md", "if entries were trimmed before they were read")
-    GONE_BEFORE_SCAN = ("running/failovers.md", "Redis trimmed or lost it before the worker looked")
-    SENT_LATE = ("concepts/rare-limits.md", "A frozen process sends it over a minute after the failover")
-    UNKNOWN_SERVER = ("concepts/rare-limits.md", "before any process has registered it in Redis")
-    LOOKS_DELETED = ("concepts/rare-limits.md", "the restore lost only five seconds")
-    LOOKS_CLEANED_UP = (
-        "concepts/rare-limits.md",
-        "a cleanup ran first and the events were older than",
-    )
-    RECORDED_AGAIN = ("concepts/rare-limits.md", "An undone event that is recorded again with the same ID")
-    TRIMMED_AND_SENT_AGAIN = ("concepts/rare-limits.md", "other readers see it after newer events")
-    GIVEN_UP = ("concepts/rare-limits.md", "if it was past its retention period and no consumer needed it")
-    SLIPPED_IN = ("concepts/rare-limits.md", "if the new 6 reaches Redis before the relay notices")
-    REPLACED_AGAIN = ("concepts/rare-limits.md", "the worker resends it once more")
-    LEASE_LOST = ("guides/webhooks.md", "dies or loses its lease")
-
-    def __str__(self) -> str:
-        return self.name.lower().replace("_", " ")
 
 
 class Excuses:
@@ -101,7 +67,7 @@ class Excuses:
         expired = self._end.faults_ended_at - self._end.schedule.retention
         entries = self._end.entries_of(event)
         is_past_retention = bool(entries) and all(entry.added_at < expired for entry in entries)
-        return Excuse.PAST_RETENTION if is_past_retention else None
+        return Excuse.TRIMMED if is_past_retention else None
 
     def missed(self, subscriber: Subscriber, event: LedgerEvent) -> Excuse | None:
         trimmed = [entry for entry in self._end.entries_of(event) if entry.is_trimmed]
@@ -168,7 +134,7 @@ class Excuses:
         for first, repeat in itertools.combinations(self._end.entries_of(event), 2):
             was_trimmed = first.is_trimmed and first.last_seen_at <= repeat.added_at
             if was_trimmed and any(at < repeat.added_at for at in self._ledger.setbacks):
-                return Excuse.TRIMMED_AND_SENT_AGAIN
+                return Excuse.SENT_AGAIN
         return None
 
     def _forgotten(self, event: LedgerEvent) -> Excuse | None:
@@ -216,7 +182,7 @@ class Excuses:
 
     def _entry_not_listed(self, entry: Entry, undone_at: float) -> Excuse | None:
         if self._was_gone_before_scan(entry):
-            return Excuse.GONE_BEFORE_SCAN
+            return Excuse.GONE_BEFORE_THE_LOOK
         if self._looks_cleaned_up(entry):
             return Excuse.LOOKS_CLEANED_UP
         if entry.added_at > undone_at + _LATE_SEND_SECONDS and not self._is_soon_followed(entry):

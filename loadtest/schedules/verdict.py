@@ -36,8 +36,9 @@ import dataclasses
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
+from loadtest.harness.excuses import Excuse
 from loadtest.schedules.end import End
-from loadtest.schedules.excuses import Excuse, Excuses
+from loadtest.schedules.excuses import Excuses
 from loadtest.schedules.ledger import LedgerEvent
 from loadtest.schedules.process import Subscriber
 from loadtest.schedules.steps import Policies

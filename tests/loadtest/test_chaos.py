@@ -12,12 +12,12 @@ import pytest
 from typer.testing import CliRunner
 
 from loadtest.chaos import command, session
-from loadtest.chaos.accounts import Excuse
 from loadtest.chaos.operations import Operator
 from loadtest.chaos.plan import SILENCES
 from loadtest.chaos.shared import ActionLog
 from loadtest.chaos.verdict import verify
 from loadtest.cli import app
+from loadtest.harness.excuses import Excuse
 from tests.loadtest.planted_faults import FAULTS, plant
 from zzol_relay import Settings
 from zzol_relay.base.database.failed_attempts import FailedAttempt, record_attempts

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from loadtest.chaos.accounts import Excuse, uses
+from loadtest.chaos.accounts import uses
 from loadtest.chaos.facts import (
     Applied,
     Client,
@@ -21,6 +21,7 @@ from loadtest.chaos.facts import (
     Span,
 )
 from loadtest.chaos.verdict import examine
+from loadtest.harness.excuses import CHAOS_EXCUSES, Excuse
 from tests.loadtest import chaos_evidence as plain
 from tests.loadtest import setback_evidence as back
 from tests.loadtest.chaos_evidence import SHARD, direct, durable, entries, got, handled, ordinary, span, told
@@ -364,7 +365,7 @@ def test_the_manual_has_the_words_of_each_excuse(excuse):
 
 
 def test_each_excuse_has_a_planted_fault():
-    assert {one.excuse for one in PLANTED} == set(Excuse)
+    assert {one.excuse for one in PLANTED} == set(CHAOS_EXCUSES)
 
 
 @pytest.mark.parametrize("planted", PLANTED, ids=lambda one: f"{one.excuse}: {one.name}")

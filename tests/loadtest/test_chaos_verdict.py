@@ -7,12 +7,13 @@ from typing import Any
 
 import pytest
 
-from loadtest.chaos.accounts import Account, Excuse, coverage_gaps
+from loadtest.chaos.accounts import Account, coverage_gaps
 from loadtest.chaos.facts import Call, Client, Finding, Got, Handled, Span
 from loadtest.chaos.plan import LOSSES, PARTS, Plan, operations, schedule
 from loadtest.chaos.session import settle
 from loadtest.chaos.tasks import PAYOUT
 from loadtest.chaos.verdict import examine, verify
+from loadtest.harness.excuses import CHAOS_EXCUSES, Excuse
 from tests.loadtest.chaos_evidence import (
     ALL,
     GOOD,
@@ -354,7 +355,7 @@ def test_the_module_that_the_readme_links_to_lists_every_excuse():
     section = (ROOT / "loadtest" / "README.md").read_text().partition("### Excuses")[2].partition("\n#")[0]
     assert "(chaos/accounts.py)" in section
     source = (ROOT / "loadtest" / "chaos" / "accounts.py").read_text()
-    assert re.findall(r"^- ``(.+?)`` \(", source, re.MULTILINE) == list(map(str, Excuse))
+    assert sorted(re.findall(r"^- ``(.+?)`` \(", source, re.MULTILINE)) == sorted(map(str, CHAOS_EXCUSES))
 
 
 def test_a_subscription_must_be_told_that_it_missed_a_direct_event():

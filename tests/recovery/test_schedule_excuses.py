@@ -4,8 +4,8 @@ import dataclasses
 
 import pytest
 
+from loadtest.harness.excuses import SCHEDULE_EXCUSES
 from loadtest.schedules.end import End, Row
-from loadtest.schedules.excuses import Excuse
 from loadtest.schedules.ledger import Ledger, Overlap
 from loadtest.schedules.process import Subscriber
 from loadtest.schedules.servers import Entry
@@ -47,7 +47,7 @@ class Story:
         return Verdict(end).findings()
 
 
-def past_retention(story, is_fault):
+def trimmed(story, is_fault):
     story.more["faults_ended_at"] = 1000.0
     story.entry(story.event(), 800 if is_fault else 600, was_lost=True)
 
@@ -94,7 +94,7 @@ def trimmed_unread(story, is_fault):
     story.more["subscribers"] = [Subscriber(started_after=-1, trim_notified_at=[10 if is_fault else 60])]
 
 
-def gone_before_scan(story, is_fault):
+def gone_before_the_look(story, is_fault):
     story.ledger.setbacks = [10]
     story.entry(story.event(undone_at=10), 5, is_trimmed=True, checked_at=[6, 20] if is_fault else [6])
 
@@ -136,7 +136,7 @@ def recorded_again(story, is_fault):
     story.more["subscribers"] = [Subscriber(started_after=-1, numbers=[event.number] * 2)]
 
 
-def trimmed_and_sent_again(story, is_fault):
+def sent_again(story, is_fault):
     """The fault: the repeat came before the setback."""
     event = story.event()
     story.entry(event, 1, is_trimmed=True)
@@ -179,7 +179,7 @@ def lease_lost(story, is_fault):
     story.ledger.overlaps = [Overlap(0, 1, at=12, is_one_process=is_fault)]
 
 
-@pytest.mark.parametrize("excuse", Excuse)
+@pytest.mark.parametrize("excuse", SCHEDULE_EXCUSES)
 @pytest.mark.parametrize("is_fault", [False, True])
 def test_an_excuse_covers_its_case_and_no_more(excuse, is_fault):
     story = Story()

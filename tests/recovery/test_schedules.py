@@ -1,12 +1,11 @@
 """A few fixed seeds of ``python -m loadtest schedules``, and the shortest schedule of each fault that was found."""
 
 import dataclasses
-import re
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from loadtest.schedules.excuses import Excuse
+from loadtest.harness.excuses import Excuse
 from loadtest.schedules.plan import schedule_of
 from loadtest.schedules.search import play, report, shrink
 from loadtest.schedules.servers import start_servers
@@ -30,7 +29,6 @@ from loadtest.schedules.steps import (
 )
 from loadtest.schedules.traps import at_each_request
 from loadtest.schedules.world import World
-from tests.support.processes import ROOT
 from tests.support.selection import first_few
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.effective_settings.sync import SettingsSync
@@ -427,9 +425,3 @@ def test_a_fault_is_found_and_its_schedule_is_shrunk(servers, monkeypatch):
     shortest = shrink(servers, longer, "marked, but not sent")
     assert Backup() not in shortest.steps
     assert "the database dies, and its copy takes over" in str(shortest)
-
-
-@pytest.mark.parametrize("excuse", Excuse)
-def test_the_manual_names_each_excuse(excuse):
-    page, words = excuse.value
-    assert words in re.sub(r"\s+", " ", (ROOT / "docs" / page).read_text(encoding="utf-8"))
