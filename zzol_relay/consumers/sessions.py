@@ -60,7 +60,7 @@ class Scope(Protocol):
         ``was_committed`` is called if the transaction ended inside the block. It must distinguish a commit from a
         rollback by checking whether a row written earlier in the transaction still exists.
 
-        Only a ``SessionScope`` gets a ``reservation``. After a failure, the caller must then roll back everything.
+        A ``reservation`` replaces the savepoint, so the caller must then roll back everything after a failure.
         """
         ...
 

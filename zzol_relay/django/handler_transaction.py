@@ -23,19 +23,17 @@ from zzol_relay.consumers.handler_calls import converting_exit_exceptions
 from zzol_relay.consumers.sessions import ForeignScope
 from zzol_relay.consumers.sql.committing_statements import refuse_commit
 from zzol_relay.consumers.sql.current_database import CurrentDatabase
-from zzol_relay.consumers.transactions.savepoint import HandlerOutcome
+from zzol_relay.consumers.sql.driver import send_to_driver
+from zzol_relay.consumers.sql.reservation import HANDLER_SAVEPOINT, Reservation
+from zzol_relay.consumers.transactions.savepoint import ROLLED_BACK, HandlerOutcome, end_savepoint
 from zzol_relay.django.databases import borrowed
 from zzol_relay.django.idle_limit import limit_idle_time
 from zzol_relay.django.replicas import reading_from_primary
 from zzol_relay.django.threads import close, like_a_request
-from zzol_relay.django.transactions import waits_for_commit
+from zzol_relay.django.transactions import discard_deferred, waits_for_commit
 
 _log = get_logger("zzol_relay.consumer")
 
-_ROLLED_BACK = (
-    "the transaction was rolled back while the handler ran: by a deadlock, or by the handler itself;"
-    " a handler must not roll back, and must not close its connection"
-)
 _MARKED = (
     "the handler has caught an error of the database, or called set_rollback(), so Django undoes its changes;"
     " put the step that may fail into 'with transaction.atomic():', or raise RejectedError"
@@ -156,38 +154,27 @@ class _Scope:
         return not self._wrapper.run_on_commit and not waits_for_commit(self._wrapper)
 
     def may_commit_after_failure(self) -> bool:
-        """Return True, because Django discards a savepoint's callbacks when it rolls the savepoint back."""
+        """Return True, because ``savepoint`` discards a failed handler's callbacks."""
         return True
 
     @contextmanager
-    def savepoint(self, was_committed: Callable[[], bool], reservation: object) -> Iterator[HandlerOutcome]:
+    def savepoint(self, was_committed: Callable[[], bool], reservation: Reservation | None) -> Iterator[HandlerOutcome]:
         wrapper = self._wrapper
-        callbacks = len(wrapper.run_on_commit)
+        if reservation is None:
+            send_to_driver(self.connection, f"SAVEPOINT {HANDLER_SAVEPOINT}")
         outcome = HandlerOutcome()
-        returned = False
-        stack = ExitStack()
-        stack.enter_context(transaction.atomic(using=wrapper.alias))
         try:
-            with stack, self._current_database.around_handler(), _leaving_no_atomic_open(wrapper):
+            with self._current_database.around_handler(), _leaving_no_atomic_open(wrapper):
                 yield outcome
                 if wrapper.needs_rollback:
                     # Django would silently roll back the handler's changes, and the event would count as applied.
                     raise RelayError(_MARKED) from wrapper.rollback_exc
-                returned = True
         except Exception as error:
             outcome.error = error
-        if not wrapper.needs_rollback:
-            return
-        # Django couldn't roll back to the savepoint, so either the transaction has ended or the connection is closed.
+            # Any callbacks are this handler's, because a successful handler with one is the last in its transaction.
+            wrapper.run_on_commit.clear()
+            discard_deferred(wrapper)
         if wrapper.closed_in_transaction:
-            raise RolledBackError(_ROLLED_BACK) from outcome.error
-        if not returned:
-            # Undo whatever the handler wrote after the original transaction ended.
-            self.connection.exec_driver_sql("ROLLBACK")
-            del wrapper.run_on_commit[callbacks:]
-        if not was_committed():
-            raise RolledBackError(_ROLLED_BACK) from outcome.error
+            raise RolledBackError(ROLLED_BACK) from outcome.error
+        outcome.committed = end_savepoint(self.connection, outcome.error, was_committed, reservation)
         wrapper.set_rollback(False)
-        outcome.committed = True
-        if returned:
-            outcome.error = None

@@ -95,6 +95,12 @@ def defer_in_test(wrapper: Any, callback: Callable[[], None]) -> None:
     _tracker_for(wrapper).defer(callback)
 
 
+def discard_deferred(wrapper: Any) -> None:
+    """Forget the open transaction's ``defer_in_test`` callbacks, after a rollback that Django doesn't know of."""
+    if _KEY in vars(wrapper):
+        vars(wrapper)[_KEY].deferred.clear()
+
+
 def waits_for_commit(wrapper: Any) -> bool:
     """Return whether the connection's open transaction has recorded events or pending ``after_commit`` callbacks."""
     return _KEY in vars(wrapper)
@@ -124,7 +130,7 @@ class _TransactionTracker:
         self.recorded: dict[Recorder, OpenTransaction] = {}
         """There is more than one only if the relay was replaced during the transaction."""
         self.callbacks: dict[Callable[[list[Any]], None], dict[Hashable, None]] = {}
-        self._deferred: list[Callable[[], None]] = []
+        self.deferred: list[Callable[[], None]] = []
         self._deferred_before: dict[str, int] = {}
         """For each savepoint, how many callbacks were deferred before it."""
         is_in_test_case = wrapper.in_atomic_block and is_from_test_case(wrapper.atomic_blocks[0])
@@ -146,7 +152,7 @@ class _TransactionTracker:
         return self.recorded[recorder]
 
     def defer(self, callback: Callable[[], None]) -> None:
-        self._deferred.append(callback)
+        self.deferred.append(callback)
         self._overrides |= {"savepoint": self._begin_atomic, "savepoint_rollback": self._roll_back_atomic}
         vars(self._wrapper).update(self._overrides)
 
@@ -190,11 +196,11 @@ class _TransactionTracker:
         # If the previous block had no savepoint, no hook ran when it ended, so check for that now.
         self.commit_in_test()
         savepoint_id = type(self._wrapper).savepoint(self._wrapper)
-        self._deferred_before[savepoint_id] = len(self._deferred)
+        self._deferred_before[savepoint_id] = len(self.deferred)
         return savepoint_id
 
     def _roll_back_atomic(self, savepoint_id: str) -> None:
-        del self._deferred[self._deferred_before.get(savepoint_id, 0) :]
+        del self.deferred[self._deferred_before.get(savepoint_id, 0) :]
         type(self._wrapper).savepoint_rollback(self._wrapper, savepoint_id)
 
     def _end_atomic(self, savepoint_id: str) -> None:
@@ -222,7 +228,7 @@ class _TransactionTracker:
             recorded.report_commit(recorded.events, outer=outer)
         for callback, items in self.callbacks.items():
             callback(list(items))
-        for deferred in self._deferred:
+        for deferred in self.deferred:
             deferred()
 
     def _end(self) -> None:

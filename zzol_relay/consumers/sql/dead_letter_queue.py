@@ -23,11 +23,10 @@ from zzol_relay.base.database.connections.errors import is_denied
 from zzol_relay.base.database.dialect import ALL_ROWS, utc_now
 from zzol_relay.base.database.job_items import OF_INBOX_OUTCOME, Outcome, consumer_replay, end_waits, next_retry
 from zzol_relay.base.database.last_applied import is_overtaken
-from zzol_relay.base.database.sqlalchemy_private import is_observed
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
-from zzol_relay.consumers.sql.driver import literal, qualified_name, read_row, write_on_driver
+from zzol_relay.consumers.sql.driver import literal, qualified_name, read_row, write
 from zzol_relay.consumers.sql.error_text import storable
 from zzol_relay.consumers.sql.open_letters import OPEN, OpenLetter, OpenLetters
 
@@ -316,10 +315,7 @@ class DeadLetterQueue:
             f" WHERE letter.id = {dead.id} AND letter.status = 'PENDING' AND letter.replays = {dead.replays}"
         )
         try:
-            if is_observed(connection):
-                connection.exec_driver_sql(statement)
-            else:
-                write_on_driver(connection, statement)
+            write(connection, statement)
         except DBAPIError as error:
             if not is_denied(error):
                 raise

@@ -43,13 +43,20 @@ def read_row(connection: Connection, query: Select[Any], values: Mapping[str, An
     return rows[0] if rows else None
 
 
+def write(connection: Connection, statement: str) -> int:
+    """Like ``write_on_driver``, but go through SQLAlchemy if the application observes its statements."""
+    if is_observed(connection):
+        return connection.exec_driver_sql(statement, execution_options={"no_parameters": True}).rowcount
+    return write_on_driver(connection, statement)
+
+
 def write_on_driver(connection: Connection, statement: str) -> int:
-    """Execute a statement that returns no rows, without SQLAlchemy's statement listeners. Return its row count."""
+    """Execute a statement without SQLAlchemy's statement listeners. Return how many rows it has changed or found."""
     cursor = None
     try:
         cursor = connection.connection.cursor()
         cursor.execute(statement)
-        row_count = cursor.rowcount
+        row_count = len(cursor.fetchall()) if cursor.description else cursor.rowcount
         cursor.close()
     except BaseException as error:
         raise_as_sqlalchemy(connection, error, statement, cursor)

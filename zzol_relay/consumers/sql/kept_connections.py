@@ -37,6 +37,8 @@ _TRANSACTIONS_AFTER_LEVEL_CHANGE = 100
 """The additional transactions before the next try, because keeping a connection for only one costs extra statements."""
 _MAX_AGE_SECONDS = 10.0
 """A connection returns to its pool at least this often, so that ``pool_recycle`` and new listeners take effect."""
+_COUNTS_USE = "opentelemetry.instrumentation.sqlalchemy"
+"""This package's pool listeners only count the connections in use, and a kept connection is in use."""
 
 _borrower: ContextVar[Borrower | None] = ContextVar("zzol_relay_borrower", default=None)
 _open: set[KeptConnections] = set()
@@ -157,9 +159,9 @@ class KeptConnections:
     def _is_listened_to(self) -> bool:
         of_pool = self._engine.pool.dispatch
         of_engine = self._engine.dispatch
-        return has_foreign(
-            [of_pool.checkout, of_pool.checkin, of_pool.reset, of_engine.engine_connect, of_engine.begin]
-        )
+        listeners = (*of_pool.checkout, *of_pool.checkin)
+        at_checkout = [each for each in listeners if not str(getattr(each, "__module__", "")).startswith(_COUNTS_USE)]
+        return has_foreign([at_checkout, of_pool.reset, of_engine.engine_connect, of_engine.begin])
 
 
 class Borrower:

@@ -41,7 +41,7 @@ _LATER_SAVEPOINT = "zzol_later_handler"
 """Used while an earlier handler's savepoint is kept. Each one replaces the previous savepoint of this name."""
 ROLLED_BACK = (
     "the transaction was rolled back while the handler ran: by a deadlock, or by the handler itself;"
-    " a handler must not roll back, and must not close its session"
+    " a handler must not roll back, and must not close its session or connection"
 )
 
 
@@ -166,34 +166,14 @@ class Savepoints:
             replace_execution_options(connection, self._own_options)
         if error is not None:
             self._reset_session(error)
-        if reservation is not None and not reservation.has_savepoint:
-            return self._end_without_savepoint(error, was_committed, reservation)
-        if error is None and self._commands is not None and not self._commands.may_have_ended_transaction:
+        is_ordinary = self._commands is not None and not self._commands.may_have_ended_transaction
+        if error is None and reservation is None and is_ordinary:
             self._has_kept_savepoint = True
             return False
-        if _try(connection, f"{'RELEASE' if error is None else 'ROLLBACK TO'} SAVEPOINT {self._name}"):
-            return False
-        self._has_kept_savepoint = False
-        if error is not None:
-            # Undo anything the handler wrote after the original transaction ended.
-            connection.exec_driver_sql("ROLLBACK")
-        if not was_committed():
-            raise RolledBackError(ROLLED_BACK) from error
-        return True
-
-    def _end_without_savepoint(
-        self, error: Exception | None, has_stamp: Callable[[], bool], reservation: Reservation
-    ) -> bool:
-        if error is None and reservation.is_held:
-            # Confirming the reservation will show whether the transaction has survived.
-            return False
-        if not has_stamp():
-            raise RolledBackError(ROLLED_BACK) from error
-        if error is None or reservation.is_held:
-            return False
-        # The server has refused the savepoint. If the timestamp outlasts a rollback, the handler has committed.
-        self._connection.exec_driver_sql("ROLLBACK")
-        return has_stamp()
+        has_committed = end_savepoint(connection, error, was_committed, reservation, self._name)
+        if has_committed:
+            self._has_kept_savepoint = False
+        return has_committed
 
     def _reset_session(self, failure: Exception) -> None:
         """Undo the failed handler's changes in the session, and close the savepoints that it has left open."""
@@ -207,6 +187,44 @@ class Savepoints:
             self._objects.undo_handler()
         # They are all this handler's, because a successful handler with a callback is the last in its transaction.
         discard_callbacks(self._session)
+
+
+def end_savepoint(
+    connection: Connection,
+    error: Exception | None,
+    has_stamp: Callable[[], bool],
+    reservation: Reservation | None,
+    name: str = HANDLER_SAVEPOINT,
+) -> bool:
+    """Release a handler's savepoint, or roll back to it after an ``error``. Return whether the handler has committed.
+
+    Raise ``RolledBackError`` if the transaction was rolled back instead.
+    """
+    if reservation is not None and not reservation.has_savepoint:
+        return _end_without_savepoint(connection, error, has_stamp, reservation)
+    if _try(connection, f"{'RELEASE' if error is None else 'ROLLBACK TO'} SAVEPOINT {name}"):
+        return False
+    if error is not None:
+        # Undo anything the handler wrote after the original transaction ended.
+        connection.exec_driver_sql("ROLLBACK")
+    if not has_stamp():
+        raise RolledBackError(ROLLED_BACK) from error
+    return True
+
+
+def _end_without_savepoint(
+    connection: Connection, error: Exception | None, has_stamp: Callable[[], bool], reservation: Reservation
+) -> bool:
+    if error is None and reservation.is_held:
+        # Confirming the reservation will show whether the transaction has survived.
+        return False
+    if not has_stamp():
+        raise RolledBackError(ROLLED_BACK) from error
+    if error is None or reservation.is_held:
+        return False
+    # The server has refused the savepoint. If the timestamp outlasts a rollback, the handler has committed.
+    connection.exec_driver_sql("ROLLBACK")
+    return has_stamp()
 
 
 def _try(connection: Connection, statement: str) -> bool:
