@@ -210,7 +210,7 @@ class SqlAlchemyApplication:
         cursor.close()
 
     def _handle(self, session, event):
-        self.consumers.handle(_Client(self, session), event)
+        self.consumers.handle(_Client(self, session, is_handler=True), event)
 
     async def _handle_async(self, session, event):
         await session.run_sync(lambda _: self._handle(session, event))
@@ -221,8 +221,9 @@ class _Client:
 
     is_django = False
 
-    def __init__(self, application, target, is_autocommit=False):
+    def __init__(self, application, target, is_autocommit=False, *, is_handler=False):
         self.is_autocommit = is_autocommit
+        self.is_handler = is_handler
         self.errors = application.errors
         self._application = application
         self._target = target

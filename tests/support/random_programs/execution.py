@@ -15,13 +15,14 @@ from zzol_relay import ConfigurationError, Event, InvalidEventError, RecordingEr
 # The only differences that are excused. Each is the subject of a row in the manual's list.
 EARLIER_KEY = "`LAST_INSERT_ID()` from an earlier transaction"
 DIAGNOSTICS = "`ROW_COUNT()`, `FOUND_ROWS()` and warnings"
-DJANGO_POSITION = "The isolation level after Django's `position()`"
+POSITION = "The isolation level after `position()`"
 MYSQLCLIENT_STREAM = "A streamed result after a refused call, with mysqlclient"
-EXCUSES = (EARLIER_KEY, DIAGNOSTICS, DJANGO_POSITION, MYSQLCLIENT_STREAM)
+EXCUSES = (EARLIER_KEY, DIAGNOSTICS, POSITION, MYSQLCLIENT_STREAM)
 
 KEYS_PER_RUN = 1200
 """Each run has its own range of generated keys, because resetting a table's counter is slow."""
 _LATER = timedelta(days=1)
+_SELECT_LEVEL = "SELECT /*M! @@SESSION.tx_isolation */ /*!80000 @@SESSION.transaction_isolation */"
 
 
 class RollbackError(Exception):
@@ -115,6 +116,7 @@ class Execution:
         self._is_reading = False
         self._has_called = False
         self._has_position = False
+        """Whether a call of ``position()`` may have set the isolation level."""
         self._actions = {
             "execute": self._execute,
             "execute on a cursor": self._execute_on_cursor,
@@ -175,7 +177,7 @@ class Execution:
         before = self._client.execute(read)
         is_locked = not self._run.other_connection.change_probe()
         has_changed = self._client.execute(read) != before
-        excuse = DJANGO_POSITION if self._has_position and self._client.is_django else None
+        excuse = POSITION if self._has_position else None
         self._run.note("whether a read locks its row", is_locked, excuse if self._has_own_level else None)
         self._run.note("whether a read sees a later commit", has_changed, excuse)
 
@@ -270,7 +272,7 @@ class Execution:
         self._has_called |= name != "snapshot"
         try:
             self.stored = _Calls(self._run, self._client, self.stored).make(name, *arguments)
-            self._has_position |= name == "position"
+            self._has_position |= name == "position" and (self._client.is_django or self._position_sets_level())
         except (RecordingError, InvalidEventError, ConfigurationError) as error:
             # Such a call must have changed nothing, so it leaves ``stored`` as it is.
             if not self._may_refuse(name):
@@ -282,10 +284,17 @@ class Execution:
         if self._is_reading or self._client.is_autocommit:
             return True
         if name == "position":
-            # The channel may have an event without a sequence number, or Django's transaction may have begun.
-            is_too_late = self._client.is_django and (self._steps_begun > 1 or self._client.is_handler)
+            # The channel may have an event without a sequence number, or it may be too late to set the level.
+            if self._client.is_django:
+                is_too_late = self._steps_begun > 1 or self._client.is_handler
+            else:
+                is_too_late = self._steps_begun > 1 and self._position_sets_level()
             return is_too_late or self.stored.events != self._run.committed.events
         return name == "record with own ID" and self.stored.has_own_id
+
+    def _position_sets_level(self):
+        """With SQLAlchemy, it does so outside handlers, if the session's level is below REPEATABLE READ."""
+        return not self._client.is_handler and "READ-" in str(self._client.execute(_SELECT_LEVEL))
 
 
 def _pause(step):
