@@ -7,11 +7,12 @@ from contextlib import closing
 
 import pytest
 
-from tests.support.random_programs.applications import SETUPS, SqlAlchemyApplication
+from tests.support.random_programs.applications import SETUPS, TRACED_SETUPS, SqlAlchemyApplication
 from tests.support.random_programs.comparison import Comparison, OtherConnection, cases
 from tests.support.random_programs.execution import EXCUSES
 from tests.support.releases import ROOT
 from tests.support.requirements import require_module
+from tests.support.tracers import tracing
 
 pytestmark = [
     pytest.mark.locks_and_plans,
@@ -24,6 +25,8 @@ CASES = [
     *cases(SETUPS, "mysqldb", usual_seeds=range(1, 15)),
     *cases(SETUPS, "aiomysql", usual_seeds=[7, 14, 21]),
     *cases(SETUPS, "asyncmy", usual_seeds=[1, 8, 15]),
+    *cases(TRACED_SETUPS, "pymysql", usual_seeds=range(1, 7), marks=pytest.mark.extended),
+    *cases(TRACED_SETUPS, "asyncmy", usual_seeds=range(7, 11), marks=pytest.mark.release),
 ]
 
 
@@ -38,7 +41,7 @@ def test_the_manual_lists_each_difference_that_is_excused():
 def test_programs_give_the_same_results(engine, make_relay, redis_client, monkeypatch, driver, setup, seeds):
     require_module("MySQLdb" if driver == "mysqldb" else driver)
     application = SqlAlchemyApplication(engine.url, driver, setup, make_relay, redis_client)
-    with closing(OtherConnection(engine.url)) as other:
+    with closing(OtherConnection(engine.url)) as other, tracing(setup.tracer, application.engine) as spans:
         comparison = Comparison(application, other, monkeypatch)
 
         def check():
@@ -46,3 +49,4 @@ def test_programs_give_the_same_results(engine, make_relay, redis_client, monkey
             comparison.check(seeds, as_handlers=True)
 
         application.call(check)
+        assert spans is None or "zzol_inbox_event" in spans()

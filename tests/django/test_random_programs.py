@@ -10,9 +10,17 @@ from django.db import connection, transaction
 import zzol_relay.django
 from tests.django.project import settings as project_settings
 from tests.support.databases import ON_MYSQLDB_TOO
-from tests.support.random_programs.applications import CONSUMERS, SETTINGS, Consumers, Setup, driver_errors
+from tests.support.random_programs.applications import (
+    CONSUMERS,
+    SETTINGS,
+    TRACED_SETUPS,
+    Consumers,
+    Setup,
+    driver_errors,
+)
 from tests.support.random_programs.comparison import Comparison, OtherConnection, cases
 from tests.support.random_programs.execution import result_of
+from tests.support.tracers import tracing
 from zzol_relay.django.consumers import declared
 from zzol_relay.django.management.commands.zzol_consumers import Command
 
@@ -27,6 +35,10 @@ SETUPS = (
         {"isolation_level": None, "init_command": "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE"},
     ),
 )
+CASES = [
+    *cases(SETUPS, usual_seeds=range(1, 9)),
+    *cases(TRACED_SETUPS, usual_seeds=range(1, 5), marks=pytest.mark.release),
+]
 
 
 class DjangoApplication:
@@ -89,13 +101,13 @@ class Client:
 
 
 @ON_MYSQLDB_TOO
-@pytest.mark.parametrize(("setup", "seeds"), cases(SETUPS, usual_seeds=range(1, 9)))
+@pytest.mark.parametrize(("setup", "seeds"), CASES)
 def test_programs_give_the_same_results(engine, engine_driver, configure, redis_client, monkeypatch, setup, seeds):
     streams = {"room": {"durable": True}} | {name: {"groups": True} for name in CONSUMERS.values()}
     configure({"default": project_settings.database(engine.url, **setup.arguments)}, SETTINGS | {"streams": streams})
     application = DjangoApplication(setup, engine_driver, redis_client)
     declared.clear()
-    with closing(OtherConnection(engine.url)) as other, application.relay:
+    with closing(OtherConnection(engine.url)) as other, tracing(setup.tracer), application.relay:
         comparison = Comparison(application, other, monkeypatch)
         comparison.check(seeds, as_handlers=False)
         comparison.check(seeds, as_handlers=True)

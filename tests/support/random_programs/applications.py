@@ -17,6 +17,7 @@ from sqlalchemy.util import greenlet_spawn
 
 from tests.support.consumers import FAST
 from tests.support.random_programs.execution import resolved
+from tests.support.tracers import TRACERS
 from tests.support.waiting import MAX_WAIT
 from zzol_relay import Stream
 from zzol_relay.consumers.sql import kept_connections
@@ -33,7 +34,7 @@ _SERIALIZABLE = "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE"
 
 @dataclasses.dataclass(frozen=True)
 class Setup:
-    """One way in which an application chooses its isolation level."""
+    """One way in which an application chooses its isolation level, or traces its statements."""
 
     name: str
     arguments: dict = dataclasses.field(default_factory=dict)
@@ -41,6 +42,7 @@ class Setup:
     on_connect: str | None = None
     may_set_pool_level: bool = True
     """False if SQLAlchemy would overwrite a level set with SQL, or the manual says not to set one."""
+    tracer: str | None = None
 
 
 SETUPS = (
@@ -52,6 +54,7 @@ SETUPS = (
     Setup("an execution option", execution_options={"isolation_level": "READ UNCOMMITTED"}, may_set_pool_level=False),
     Setup("an engine with AUTOCOMMIT", {"isolation_level": "AUTOCOMMIT"}, may_set_pool_level=False),
 )
+TRACED_SETUPS = tuple(Setup(tracer, tracer=tracer) for tracer in TRACERS)
 
 
 class _Base(DeclarativeBase):

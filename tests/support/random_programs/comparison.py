@@ -41,7 +41,7 @@ _WORK_PER_TRANSACTION = 2
 _run_numbers = itertools.count(1)
 
 
-def cases(setups, *parameters, usual_seeds):
+def cases(setups, *parameters, usual_seeds, marks=()):
     """Deal out the seeds in ``TEST_SEEDS``, or else the usual ones, and return a test case for each setup.
 
     A seed always gets the same setup. Seeds share a test, because starting a relay takes longer than a program.
@@ -50,7 +50,9 @@ def cases(setups, *parameters, usual_seeds):
     for seed in seeds(()) if os.environ.get("TEST_SEEDS") else usual_seeds:
         dealt[seed % len(setups)].append(seed)
     return [
-        pytest.param(*parameters, setups[index], dealt[index], id="-".join([*parameters, setups[index].name]))
+        pytest.param(
+            *parameters, setups[index], dealt[index], id="-".join([*parameters, setups[index].name]), marks=marks
+        )
         for index in sorted(dealt)
     ]
 
@@ -205,7 +207,8 @@ class Comparison:
             run.committed = execution.stored
 
         handlers = [functools.partial(handle, step) for step in _transactions(program)]
-        self._application.consumers.submit(program.arguments[0], run.name, handlers)
+        key = f"방{run.name}" if "Korean channel" in program.arguments else run.name
+        self._application.consumers.submit(program.arguments[0], key, handlers)
         self._application.consumers.wait()
         if errors:
             raise errors[0]

@@ -112,7 +112,9 @@ class _Generator:
         if not self._as_handlers:
             return Step("program", (), tuple(steps))
         sharing = self._random.choice(["own transactions", "shared transactions"])
-        return Step("program", (sharing, self._random.choice(["busy", "idle"])), tuple(steps))
+        load = self._random.choice(["busy", "idle"])
+        channel = self._random.choice(["ASCII channel", "Korean channel"])
+        return Step("program", (sharing, load, channel), tuple(steps))
 
     def _transaction(self) -> Step:
         body = self._steps(self._random.randint(2, 9), depth=0)
