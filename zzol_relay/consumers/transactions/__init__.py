@@ -3,8 +3,8 @@
 1. ``adapter``: begins and commits the transaction, on a thread or in a greenlet.
 2. ``transaction``: locks the checkpoints, reads the inbox, executes the plan, and then updates the inbox and
    checkpoints. ``stores`` bundles the storage objects that it uses. A single event that is next in its channel needs
-   no plan (``Transaction.apply_if_next``) and no savepoint. ``sql/reservation.py`` explains why it still takes effect
-   exactly once.
+   no plan (``Transaction.apply_if_next``) and no savepoint. ``consumers/sql/reservation.py`` explains why it still
+   takes effect exactly once.
 3. ``planned_batch``: handles every other batch. ``plan`` decides whether each event is applied, is ignored, or waits
    for an earlier one, using the rules in ``sequence_check``.
 4. ``savepoint``: rolls back a failed handler's changes, and detects whether the transaction ended during the call.
