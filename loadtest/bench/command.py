@@ -34,7 +34,10 @@ def bench(
         ),
     ] = 0,
     events: Annotated[
-        int, typer.Option(min=0, help="Event count for cleanup, consume, dashboard, memory and replays. 0: default.")
+        int,
+        typer.Option(
+            min=0, help="Event count for cleanup, consume, dashboard, interfaces, memory and replays. 0: default."
+        ),
     ] = 0,
     baseline: Annotated[str, typer.Option(help="The Git commit that the game benchmark compares against.")] = "",
     delay_ms: Annotated[
