@@ -68,7 +68,25 @@ def test_later_polls_publish_a_handlers_due_timer_without_a_full_run_each(relay,
     with mock.patch.object(relay, "run_once", wraps=relay.run_once) as run_once:
         asyncio.run(run_consumers(relay, timeout=TIMEOUT))
     assert seen(engine) == ["due"]
-    assert run_once.call_count == 2
+    assert run_once.call_count == 3
+
+
+@pytest.mark.extended
+def test_events_that_redis_loses_meanwhile_are_handled_too(engine, make_relay, redis_client, monkeypatch):
+    monkeypatch.setattr("zzol_relay.testing.consuming._FULL_RUN_INTERVAL_SECONDS", TIMEOUT)
+    relay = make_relay(engine, STREAMS, start=False, consumer_capacity=2, consumer_channel_capacity=2)
+    types = [f"number{number}" for number in range(8)]
+
+    @relay.consumer("rooms", stream="room")
+    def lose_the_rest(session, event):
+        save(session, event)
+        if event.type == types[0]:
+            redis_client.flushall()
+
+    for each in types:
+        record(relay, engine, each)
+    asyncio.run(run_consumers(relay, timeout=TIMEOUT))
+    assert seen(engine) == types
 
 
 async def test_an_async_consumer_that_begins_at_the_end(engine, make_relay):

@@ -168,7 +168,9 @@ class Progress:
         if self.track_replays():
             return "replayed dead letters are not handled yet"
         self._detect_failed_replays()
-        if time.monotonic() < self._full_run_at:
+        # The last poll needs a full run, because consumers also look idle if Redis has lost their entries.
+        may_be_last = self._positions is not None
+        if not may_be_last and time.monotonic() < self._full_run_at:
             process_of(self._relay).scheduled.run_once(always=True)
             if not count_unpublished(self._relay):
                 return ""
