@@ -29,6 +29,14 @@ def test_the_cache_is_bounded(monkeypatch):
     assert statements.get((4,)) == 4
 
 
+def test_a_key_of_another_shape_is_used_as_it_is():
+    statements = SharedStatements()
+    key = object()
+    statements[key] = "compiled"
+    assert statements.get(key) == "compiled"
+    assert statements.get(object()) is None
+
+
 def test_relays_share_tables_only_if_these_have_the_same_names():
     def tables(**options):
         return Database("sqlite:////never/opened.db", Settings(**options)).tables

@@ -216,6 +216,7 @@ class SharedStatements(dict[Any, Any]):
     """A ``compiled_cache`` for several engines, so that each test's relay doesn't compile the same statements again.
 
     SQLAlchemy's keys contain the dialect, and each engine has its own. This cache compares dialects by ``attributes``.
+    The keys' shape is private (see ``base/private_access.py``). If it changes, the engines merely stop sharing.
     """
 
     def __init__(self, *attributes: str) -> None:
@@ -229,7 +230,9 @@ class SharedStatements(dict[Any, Any]):
             self.clear()
         super().__setitem__(self._shared(key), compiled)
 
-    def _shared(self, key: Any) -> tuple[Any, ...]:
+    def _shared(self, key: Any) -> Any:
+        if not isinstance(key, tuple):
+            return key
         return tuple(self._describe(part) if isinstance(part, Dialect) else part for part in key)
 
     def _describe(self, dialect: Dialect) -> tuple[Any, ...]:
