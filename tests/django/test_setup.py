@@ -26,8 +26,9 @@ from zzol_relay import ConfigurationError, RecordingError, Settings, Stream
 from zzol_relay.base.database.migrate import pending_revisions
 from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.django import get_relay, record
-from zzol_relay.django.config import LAYER_BACKEND, configs
+from zzol_relay.django.config import LAYER_BACKEND, configs, forget_configs
 from zzol_relay.django.databases import engine_of
+from zzol_relay.django.relays import validate
 from zzol_relay.embedded import DatabaseServer
 from zzol_relay.operations.upgrade import upgrade
 from zzol_relay.testing import run_relay_once, stream_entries
@@ -88,6 +89,25 @@ def test_a_wrong_setting_is_reported_by_every_command(database, outboxes, says, 
     (message,) = checks.run_checks(tags=["zzol_relay"])
     assert message.is_serious()
     assert re.search(says, message.msg)
+
+
+def checks_made_by(function):
+    """Return the names of the functions that ``function`` calls, and that can raise ``ConfigurationError``."""
+    called = set()
+    sys.setprofile(lambda frame, *details: called.add(frame.f_code))
+    try:
+        function()
+    finally:
+        sys.setprofile(None)
+    return {code.co_qualname for code in called if "ConfigurationError" in code.co_names} - {"<module>"}
+
+
+def test_a_command_makes_every_check_that_creating_a_relay_makes(configure):
+    configure({"default": dict(FILE)}, {"observers": ["builtins.id"]})
+    forget_configs()
+    of_command = checks_made_by(lambda: validate(configs()["default"]))
+    # These three check only arguments that the setting can't affect.
+    assert checks_made_by(get_relay) - of_command == {"alias_of", "Relay.__init__", "_check_engine"}
 
 
 def test_every_command_reports_what_is_missing_outside_the_setting(configure, monkeypatch):
