@@ -28,7 +28,7 @@ from zzol_relay.migrations import migrate
 from zzol_relay.testing.clock import reset_clock, running_clock
 from zzol_relay.testing.own_relay import reset_relay
 from zzol_relay.testing.redis.keys import LeftoverKeys
-from zzol_relay.testing.sql import Cleaner, SharedStatements
+from zzol_relay.testing.sql import Cleaner
 
 if TYPE_CHECKING:
     from zzol_relay.loadtest import Player
@@ -46,8 +46,6 @@ __all__ = [
 ]
 
 S = TypeVar("S", bound=Server)
-
-_statements = SharedStatements()
 
 
 @contextmanager
@@ -129,8 +127,6 @@ def zzol_relay(
     """
     options = {"key_prefix": f"test-{uuid.uuid4().hex[:12]}", "redis_url": zzol_redis.url} | zzol_settings
     relay = Relay(zzol_engine, zzol_streams, settings=Settings.load({}, **options))
-    # This is the relay's own engine. The application's statements keep their usual cache.
-    process_of(relay).database.engine.update_execution_options(compiled_cache=_statements)
     process_of(relay).consumers.async_engine = functools.cache(lambda: _async_twin(zzol_engine))
     # Tests must not depend on the time of day.
     process_of(relay).declared_schedules.are_enabled = False

@@ -13,7 +13,7 @@ from datetime import timedelta
 from typing import Any, NamedTuple, Protocol
 from unittest import mock
 
-from sqlalchemy import Connection, Dialect, Engine, event, func, inspect, select, table, text, update
+from sqlalchemy import Connection, Engine, event, func, inspect, select, table, text, update
 from sqlalchemy.exc import DBAPIError, OperationalError
 from sqlalchemy.pool import PoolProxiedConnection
 
@@ -37,7 +37,6 @@ _TRANSACTIONS_WITH_LOCKS = text(
     " WHERE db = DATABASE() AND id <> CONNECTION_ID() AND trx_lock_structs > 0"
 )
 _NEEDS_PRIVILEGE = 1227
-_MAX_SHARED_STATEMENTS = 2000
 _GRACE_PERIOD_SECONDS = 5
 """How long another engine's transaction gets to finish before it is killed. A test thread may still be running."""
 _LOCK_TIMEOUT_SECONDS = 50
@@ -210,33 +209,6 @@ def forget_stored_values(database: Database) -> None:
         database.run("testing", lambda connection: connection.execute(delete))
     finally:
         database.dispose()
-
-
-class SharedStatements(dict[Any, Any]):
-    """A ``compiled_cache`` for several engines, so that each test's relay doesn't compile the same statements again.
-
-    SQLAlchemy's keys contain the dialect, and each engine has its own. This cache compares dialects by ``attributes``.
-    The keys' shape is private (see ``base/private_access.py``). If it changes, the engines merely stop sharing.
-    """
-
-    def __init__(self, *attributes: str) -> None:
-        self._attributes = ("name", "driver", "server_version_info", "is_mariadb", *attributes)
-
-    def get(self, key: Any, default: Any = None) -> Any:
-        return super().get(self._shared(key), default)
-
-    def __setitem__(self, key: Any, compiled: Any) -> None:
-        if len(self) >= _MAX_SHARED_STATEMENTS:
-            self.clear()
-        super().__setitem__(self._shared(key), compiled)
-
-    def _shared(self, key: Any) -> Any:
-        if not isinstance(key, tuple):
-            return key
-        return tuple(self._describe(part) if isinstance(part, Dialect) else part for part in key)
-
-    def _describe(self, dialect: Dialect) -> tuple[Any, ...]:
-        return tuple(getattr(dialect, name, None) for name in self._attributes)
 
 
 class Cleaner:
