@@ -170,6 +170,46 @@ async def test_events_that_survived_or_were_merely_trimmed_are_applied(deploy, l
 
 
 @pytest.mark.extended
+async def test_events_that_are_trimmed_during_the_check_are_applied(deploy, monkeypatch, caplog):
+    unrepaired_entries = ProjectionHistory.unrepaired_entries
+
+    def trim_first(*arguments):
+        here.redis.xtrim(KEY, maxlen=1, approximate=False)
+        return unrepaired_entries(*arguments)
+
+    here = deploy(Stream("room"), restore="manual")
+    here.publish()
+    await count(here)
+    here.publish(count=2)
+    here.older.save()
+    here.older.come_back()
+    monkeypatch.setattr(ProjectionHistory, "unrepaired_entries", trim_first)
+    assert await count(here) == 3
+    assert "waiting for a process" not in caplog.text
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("has_rows", [False, True])
+async def test_a_loss_that_trimming_has_covered_is_refused_unless_its_rows_remain(deploy, monkeypatch, has_rows):
+    here = deploy(SHORT_LIVED)
+    here.publish()
+    await count(here)
+    here.publish()
+    here.older.save()
+    here.publish()
+    here.older.come_back()
+    pass_retention(here)
+    here.settle()
+    if not has_rows:
+        execute(here.engine, "DELETE FROM zzol_outbox_event")
+    await asyncio.to_thread(here.app.publish_sync, "room:B", "t")
+    here.redis.xtrim(KEY, maxlen=1, approximate=False)
+    monkeypatch.setattr(RepairStore, "kept_for", lambda *_: 1.0)
+    remedy = {} if has_rows else await refusal(here, OLDER_DATA)
+    assert await count(here, **remedy) == (3 if has_rows else 1)
+
+
+@pytest.mark.extended
 async def test_lost_direct_events_are_no_reason_to_refuse(deploy, monkeypatch):
     monkeypatch.setattr(RepairStore, "kept_for", lambda *_: 1.0)
     here = deploy(SHORT_LIVED)

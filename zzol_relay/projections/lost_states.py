@@ -17,17 +17,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from datetime import UTC, datetime
+from typing import NamedTuple
 
 from zzol_relay.base.background.tasks import LoopLocal
 from zzol_relay.base.background.thread_pool import ThreadPool
 from zzol_relay.base.database.connections.errors import is_denied
 from zzol_relay.base.errors import ConfigurationError, SchemaError
-from zzol_relay.base.events.entry_ids import entry_order
+from zzol_relay.base.events.entry_ids import entry_order, id_before
 from zzol_relay.base.log import get_logger
 from zzol_relay.projections.redis.store import Header, ProjectionStore
 from zzol_relay.projections.sql.history import ProjectionHistory
+from zzol_relay.recovery.losses.shard_state import later
 
 _log = get_logger("zzol_relay.projection")
 
@@ -38,6 +40,20 @@ _OPTIONAL_QUERY_SECONDS = 1.0
 _RECORD_RETRY_SECONDS = 30.0
 _LAST_ID = f"{2**63}-0"
 """No entries follow this ID, so its page only describes the shard."""
+
+
+class Load(NamedTuple):
+    """A load of the shard ``key`` from the snapshot ``saved``, which is empty or from an earlier epoch.
+
+    It needs the entries between the IDs ``after`` and ``began``, at which the shard's epoch began. ``fetched_below``
+    returns the ID below which it would fetch them from the outbox, or ''. That ID advances as Redis trims the shard.
+    """
+
+    key: str
+    saved: Header
+    after: str
+    began: str
+    fetched_below: Callable[[], Awaitable[str]]
 
 
 class LostStates:
@@ -89,13 +105,14 @@ class LostStates:
                 )
             self._may_start = True
 
-    async def wait_for_snapshot(self, key: str, saved: Header, after: str, began: str, now: Callable[[], int]) -> bool:
-        """Return True if a running process has replaced the snapshot ``saved``, or False if the shard may start.
+    async def wait_for_snapshot(self, load: Load, now: Callable[[], int]) -> bool:
+        """Return True if a running process has replaced the snapshot, or False if the shard may start.
 
-        The shard needs the entries between the IDs ``after`` and ``began``, at which its epoch began. Raises
-        ``ConfigurationError`` to refuse the start. Database and Redis errors propagate.
+        Raises ``ConfigurationError`` to refuse the start. Database and Redis errors propagate.
         """
-        if not await self._are_lost(key, saved, after, began, now()):
+        key = load.key
+        saved = load.saved
+        if not await self._are_lost(load, now()):
             return False
         _log.warning("Redis has lost a projection's snapshot; waiting for a process that has it", extra={"key": key})
         with contextlib.suppress(TimeoutError):
@@ -105,13 +122,13 @@ class LostStates:
         if await self._store.header(key) != saved:
             return True
         # Check again, because a repair may have resent more than we expected.
-        if not await self._are_lost(key, saved, after, began, now()):
+        if not await self._are_lost(load, now()):
             return False
         cause = "came back with older data" if saved.epoch else "is new or was emptied"
         raise ConfigurationError(
             f"the projection {self._name!r} has lost its states, because Redis {cause}, and {key} lacks events that"
             " won't be resent. Restore Redis from a newer backup, or correct redis_url."
-            f" {_remedy(max(now(), entry_order(began)[0]))}. To accept every later loss too, pass"
+            f" {_remedy(max(now(), entry_order(load.began)[0]))}. To accept every later loss too, pass"
             f" incomplete_version={self._version}"
         )
 
@@ -119,11 +136,11 @@ class LostStates:
         """Return whether the application accepts what was lost before the epoch that began at this entry ID."""
         return entry_order(began)[0] / 1000 <= self._accepted_until
 
-    async def is_incomplete(self, key: str, saved: Header, after: str, began: str, now_ms: int) -> bool:
+    async def is_incomplete(self, load: Load, now_ms: int) -> bool:
         """Return whether a snapshot is known to lack lost events. Never raises, and barely waits for the database."""
         with contextlib.suppress(Exception):
             async with asyncio.timeout(_OPTIONAL_QUERY_SECONDS):
-                return bool(saved.epoch) and await self._are_lost(key, saved, after, began, now_ms)
+                return bool(load.saved.epoch) and await self._are_lost(load, now_ms)
         return False
 
     async def _is_new_and_trimmed(self, keys: Sequence[str]) -> bool:
@@ -136,15 +153,23 @@ class LostStates:
             return is_trimmed and not await self._thread.run(any, map(self._history.birth, keys))
         return True
 
-    async def _are_lost(self, key: str, saved: Header, after: str, began: str, now_ms: int) -> bool:
+    async def _are_lost(self, load: Load, now_ms: int) -> bool:
+        key = load.key
+        history = self._history
         _, birth = await self._store.epoch_and_birth(key)
         with _unless_without_tables():
-            if not saved.epoch and await self._thread.run(self._history.birth, key) in ("", birth):
+            if not load.saved.epoch and await self._thread.run(history.birth, key) in ("", birth):
                 return False
-            pages = self._history.unrepaired_entries(key, after, began, now_ms)
+            after = later(load.after, id_before(await load.fetched_below()))
+            pages = history.unrepaired_entries(key, after, load.began, now_ms)
             while (page := await self._thread.run(next, pages, None)) is not None:
-                if await self._store.lacks_any(key, page):
+                missing = await self._store.missing(key, page)
+                # Ask again, because Redis may just have trimmed them.
+                if missing and entry_order(later(*missing)) >= entry_order(await load.fetched_below()):
                     return True
+            # Read the witnesses last, since the cleanup follows the loss check.
+            witnesses = await self._thread.run(history.witnesses_without_rows, key, load.after, load.began, now_ms)
+            return bool(await self._store.missing(key, witnesses))
         return False
 
 

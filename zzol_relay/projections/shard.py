@@ -22,14 +22,14 @@ import msgspec
 from zzol_relay.base.background.loops import LoopHealth
 from zzol_relay.base.background.tasks import LoopLocal, wait_for_event
 from zzol_relay.base.errors import BrokerUnavailableError, ConfigurationError
-from zzol_relay.base.events.entry_ids import entry_order, id_before
+from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.keys import key_among, stream_keys
 from zzol_relay.base.telemetry import EntriesMissed, ListenerFailed, LoopFailed, Observer
 from zzol_relay.projections.basis import Basis, after_gap, after_loss, furthest, initial_basis
 from zzol_relay.projections.gaps import MissedEntries
-from zzol_relay.projections.lost_states import LostStates
+from zzol_relay.projections.lost_states import Load, LostStates
 from zzol_relay.projections.redis.store import Header, Lease, Page, ProjectionStore, SnapshotMetadata
 from zzol_relay.projections.state_type import InvalidState, StateType, is_other_type
 from zzol_relay.projections.states import Apply, Change, States
@@ -417,18 +417,19 @@ class ProjectionShard(Generic[S]):
 
         See ``LostStates``. While the database can't answer, every load fails and is retried.
         """
-        lost_states = self._context.lost_states
-        began = self._live.check.lost_to
-        now = self.timers.clock.now
-        # Whoever saved the snapshot has dealt with the losses before its epoch.
-        after = later(states.position, saved.began)
-        if saved.header.epoch:
+
+        async def fetched_below() -> str:
             # The load fetches a gap's events from the outbox, whether they were trimmed or lost.
             gap = self._gap_before(await self._context.store.entries(self.key, states.position), states)
-            after = after if gap is None else later(after, id_before(gap.before))
-        if not lost_states.accepts(began):
-            return await lost_states.wait_for_snapshot(self.key, saved.header, after, began, now)
-        states.incomplete |= await lost_states.is_incomplete(self.key, saved.header, after, began, now())
+            return gap.before if gap and saved.header.epoch else ""
+
+        lost_states = self._context.lost_states
+        # Whoever saved the snapshot has dealt with the losses before its epoch.
+        after = later(states.position, saved.began)
+        load = Load(self.key, saved.header, after, self._live.check.lost_to, fetched_below)
+        if not lost_states.accepts(load.began):
+            return await lost_states.wait_for_snapshot(load, self.timers.clock.now)
+        states.incomplete |= await lost_states.is_incomplete(load, self.timers.clock.now())
         return False
 
     async def _starting_states(self, epoch: str) -> tuple[States[S], Basis, SnapshotMetadata | None]:

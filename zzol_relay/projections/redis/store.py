@@ -125,13 +125,14 @@ class ProjectionStore:
         check_format(mark, key=shard + self._suffix)
         return _header(header)
 
-    async def lacks_any(self, shard: str, entry_ids: Sequence[str]) -> bool:
-        """Return whether any of these entries is missing from the shard."""
+    async def missing(self, shard: str, entry_ids: Sequence[str]) -> list[str]:
+        """Return the IDs of those entries that the shard doesn't have."""
+        missing: list[str] = []
         for some in batched(entry_ids, _ENTRIES_PER_PAGE):
             lookups = (("XRANGE", shard, each, each) for each in some)
-            if not all(await self._client(shard).execute(*lookups, wait=self._settings.redis_timeout)):
-                return True
-        return False
+            replies = await self._client(shard).execute(*lookups, wait=self._settings.redis_timeout)
+            missing += (each for each, found in zip(some, replies, strict=True) if not found)
+        return missing
 
     async def epoch_and_birth(self, shard: str) -> tuple[str, str]:
         ((epoch, birth),) = await self._client(shard).execute(("HMGET", ShardKeys(shard).shard, "epoch", "birth"))

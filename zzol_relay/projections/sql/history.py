@@ -12,7 +12,7 @@ from sqlalchemy.exc import IntegrityError
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.deployment.sql.layouts import LayoutStore
-from zzol_relay.base.events.entry_ids import entry_order
+from zzol_relay.base.events.entry_ids import entry_order, id_before
 from zzol_relay.base.redis.keys import logical_stream
 from zzol_relay.recovery.losses import rules
 from zzol_relay.recovery.losses.shard_state import Holdings, ShardState, earlier, id_after, later
@@ -60,14 +60,15 @@ class ProjectionHistory:
 
     def unrepaired_entries(self, key: str, after: str, before: str, now_ms: int) -> Iterator[list[str]]:
         """Yield pages of the IDs strictly between these two of recorded entries that no repair would resend."""
-        if self._db.is_in_memory:
-            return
-        if self._settings.restore != "manual":
-            before = earlier(before, self._repaired_from(key, now_ms))
+        before = self._unrepaired_until(key, before, now_ms)
+        if entry_order(after) < entry_order(before):
+            yield from map(list, self.outbox.find(key, after, before, now_ms))
+
+    def witnesses_without_rows(self, key: str, after: str, before: str, now_ms: int) -> list[str]:
+        """Like ``unrepaired_entries``, but return the entries that only the loss check remembers after a cleanup."""
+        before = self._unrepaired_until(key, before, now_ms)
         if entry_order(after) >= entry_order(before):
-            return
-        yield from map(list, self.outbox.find(key, after, before, now_ms))
-        # After a long outage, the rows may be gone. Read the witnesses last, since the cleanup follows the loss check.
+            return []
         stream = logical_stream(key)
         state = self._state(key)
         witnesses = [state.witness.entry_id, *(last for _, last in state.left_out)]
@@ -76,8 +77,14 @@ class ProjectionHistory:
         old = [each for each in witnesses if entry_order(after) < entry_order(each) < entry_order(before)]
         channel = self._db.tables.channel.c.channel
         recorded = select(channel).where(channel.like(stream.replace("_", "/_") + ":%", escape="/"))
-        if old and self._db.read("projection", recorded.limit(1)):
-            yield old
+        if not old or not self._db.read("projection", recorded.limit(1)):
+            return []
+        return [each for each in old if not any(self.outbox.find(key, id_before(each), id_after(each), now_ms))]
+
+    def _unrepaired_until(self, key: str, before: str, now_ms: int) -> str:
+        if self._db.is_in_memory:
+            return ""
+        return before if self._settings.restore == "manual" else earlier(before, self._repaired_from(key, now_ms))
 
     def _repaired_from(self, key: str, now_ms: int) -> str:
         """Return the entry ID from which a repair resends every lost event, even if it hasn't run yet."""
