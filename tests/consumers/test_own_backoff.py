@@ -12,7 +12,7 @@ from sqlalchemy import select, text
 from tests.support.consumers import KEY, ORDERS, effects, start_consumer, write  # noqa: F401 - fixtures
 from tests.support.databases import TABLES
 from tests.support.waiting import wait_until
-from zzol_relay import ConfigurationError, DeadLetterFilter, RetryLater
+from zzol_relay import ConfigurationError, DeadLetterFilter, RetryLater, Stream
 from zzol_relay.base.telemetry import ConsumerBehind, ConsumerFailed, EntriesTakenOver
 from zzol_relay.operations.compared_settings import reported_settings
 
@@ -95,6 +95,8 @@ def test_delays_that_outlast_the_outbox_row_are_refused(make_relay, engine, opti
     with pytest.raises(ConfigurationError, match="raise inbox_retention"):
         make_relay(engine, [ORDERS], start=False).consumer("billing", stream="orders", **options)(write)
     relay = make_relay(engine, [ORDERS], start=False, inbox_retention="40d")
+    relay.consumer("billing", stream="orders", **options)(write)
+    relay = make_relay(engine, [Stream("orders", groups=True, retention="40d")], start=False)
     relay.consumer("billing", stream="orders", **options)(write)
 
 

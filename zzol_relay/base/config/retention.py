@@ -8,6 +8,14 @@ REPAIR_GRACE_SECONDS = 60.0
 """Lost events are still resent this long after they expire, so that live readers receive them after an outage."""
 
 
+def row_retention(keep: float, retention: float) -> float:
+    """Return for how many seconds a stream needs its outbox rows: its ``keep``, or while a repair resends them.
+
+    A stream that keeps its entries forever has only its ``keep``, or its rows could never be deleted.
+    """
+    return max(keep, retention + REPAIR_GRACE_SECONDS if retention else 0.0)
+
+
 def max_hold_seconds(settings: Settings, keep: float = 0.0) -> float:
     """Return the maximum number of seconds that the outbox keeps an event that a consumer group hasn't handled.
 

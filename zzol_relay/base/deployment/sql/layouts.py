@@ -9,7 +9,7 @@ from typing import NamedTuple
 from sqlalchemy import Connection, and_, select, update
 from sqlalchemy.exc import IntegrityError
 
-from zzol_relay.base.config.retention import REPAIR_GRACE_SECONDS
+from zzol_relay.base.config.retention import row_retention
 from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.row_status import Status
@@ -74,13 +74,10 @@ class LayoutStore:
         return {name: layout.shards for name, layout in self.all().items()}
 
     def row_retentions(self) -> dict[str, float]:
-        """Return for how many seconds each stream needs its outbox rows: its ``keep``, or while a repair resends them.
-
-        A stream that keeps its entries forever has only its ``keep``, or its rows could never be deleted.
-        """
+        """Return each stream's ``row_retention`` in seconds."""
         c = self._t.c
         return {
-            name: max((keep_ms or 0) / 1000, retention_ms / 1000 + REPAIR_GRACE_SECONDS if retention_ms else 0.0)
+            name: row_retention((keep_ms or 0) / 1000, retention_ms / 1000)
             for name, keep_ms, retention_ms in self._db.read("layouts", select(c.name, c.keep_ms, c.retention_ms))
         }
 
