@@ -104,3 +104,21 @@ def open_page(browser: Browser) -> Iterator[Callable[..., OnCall]]:
         yield make
         for each in opened:
             assert each.problems == []
+
+
+@pytest.fixture
+def open_at(open_page):
+    def open_at(relay, path):
+        relay.beat()
+        on_call = open_page(relay)
+        on_call.log_in()
+        on_call.page.goto(f"{on_call.url}{path}")
+        return on_call
+
+    return open_at
+
+
+def sees(on_call, *texts):
+    for text in texts:
+        expect(on_call.page.get_by_role("main")).to_contain_text(text, use_inner_text=True)
+    on_call.fits()

@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 from playwright.sync_api import expect
 
-from tests.dashboard.browser_pages import _database_kind, browser, open_page  # noqa: F401 - fixtures
+from tests.dashboard.browser_pages import _database_kind, browser, open_at, open_page, sees  # noqa: F401 - fixtures
 from tests.support import outbox
 from tests.support.backend import SECRET, Backend
 from tests.support.consumers import FAST, ORDERS, order, record, write
@@ -19,27 +19,9 @@ pytestmark = [pytest.mark.browsers, pytest.mark.usefixtures("relay_tables")]
 LIST = "/consumer-dead-letters"
 
 
-@pytest.fixture
-def open_at(open_page):
-    def open_at(relay, path):
-        relay.beat()
-        on_call = open_page(relay)
-        on_call.log_in()
-        on_call.page.goto(f"{on_call.url}{path}")
-        return on_call
-
-    return open_at
-
-
 def letters_of(relay, count):
     wait_until(lambda: relay.consumer_dead_letters.count() == count)
     return sorted(relay.consumer_dead_letters.list(), key=lambda letter: (letter.channel, letter.sequence))
-
-
-def sees(on_call, *texts):
-    for text in texts:
-        expect(on_call.page.get_by_role("main")).to_contain_text(text, use_inner_text=True)
-    on_call.fits()
 
 
 def test_a_consumer_keeps_the_order_although_both_boxes_are_ticked(engine, effects, start_consumer, open_at):

@@ -5,8 +5,7 @@
 import pytest
 from playwright.sync_api import expect
 
-from tests.dashboard.browser_pages import _database_kind, browser, open_page  # noqa: F401 - fixtures
-from tests.dashboard.test_browser_kinds import open_at, sees  # noqa: F401 - a fixture
+from tests.dashboard.browser_pages import _database_kind, browser, open_at, open_page, sees  # noqa: F401 - fixtures
 from tests.support.cli import run_cli
 from tests.support.consumers import FAST, ORDERS, order, record
 from tests.support.outbox import column

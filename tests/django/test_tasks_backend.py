@@ -234,3 +234,19 @@ def test_a_setting_without_our_backend_is_ignored(project, other):
     with override_settings(TASKS={"default": BACKEND}):
         assert "tasks.default" in configs()["default"].streams
     assert "tasks.default" not in configs()["default"].streams
+
+
+@ON_ONE_DATABASE
+@pytest.mark.extended
+def test_a_stored_job_runs(use):
+    """Never edit this sample: users' servers contain such data."""
+    stored = """
+        {"task":"tests.django.project.shop.jobs.plain","args":[1,[2]],"kwargs":{"key":"a"},
+        "at":"2027-01-09T12:00:00+00:00"}
+    """
+    jobs = use()
+    with transaction.atomic():
+        record("tasks.default", "tests.django.project.shop.jobs.plain", json.loads(stored))
+    work()
+    wait_until(lambda: jobs.calls)
+    assert jobs.calls == [((1, [2]), {"key": "a"})]
