@@ -1,5 +1,6 @@
 """What idle consumers cost Redis, and what they must still notice."""
 
+import asyncio
 import threading
 import time
 
@@ -8,10 +9,12 @@ import pytest
 from tests.support.consumers import KEY, add_numbers, group_info, group_is_done, wait_until_reading, write
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.timeouts import relaxed_settings
-from tests.support.waiting import MAX_WAIT, wait_until
+from tests.support.waiting import MAX_WAIT, until, wait_until
 from zzol_relay import Stream
+from zzol_relay.base.errors import BrokerUnavailableError
+from zzol_relay.base.redis.connections.shared_client import SharedClients
 from zzol_relay.base.redis.keys import stream_keys
-from zzol_relay.consumers.redis.group import Group
+from zzol_relay.consumers.redis.group import Group, ShardLease
 from zzol_relay.telemetry import ConsumerBehind
 
 pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("relay_tables")]
@@ -132,3 +135,30 @@ def test_a_full_consumer_does_not_hold_up_another(make_shop, redis_client, effec
         assert group_info(redis_client, "stuck")["lag"] > 0
     finally:
         may_finish.set()
+
+
+async def test_a_huge_reply_does_not_fail_the_lease_renewal_of_another_consumer(redis_server, redis_client):
+    ids = [redis_client.xadd(KEY, {"data": "x" * 250_000}) for _ in range(8)]
+    settings = relaxed_settings(redis_url=redis_server.url)
+    shared = SharedClients(settings)
+    large = Group(settings, KEY, "large", shared)
+    billing = Group(settings, KEY, "billing", shared)
+    try:
+        for group in (large, billing):
+            await group.ensure()
+            await group.take_lease("us", 1, 0)
+        # Redis drops the connection, as the client would if the reply took longer than redis_timeout.
+        redis_client.config_set("client-output-buffer-limit", "normal 1mb 0 0")
+        fetched, lease = await asyncio.gather(large.fetch(ids), billing.keep_lease("us", 1, 0), return_exceptions=True)
+        assert isinstance(fetched, BrokerUnavailableError)
+        assert lease == ShardLease(ours=True, due=True)
+
+        await large.wait("0")
+        connections = len(redis_client.client_list())
+        assert len(await large.fetch(ids[:1])) == 1
+        assert not await large.wait(ids[-1])
+        await until(lambda: len(redis_client.client_list()) <= connections)
+    finally:
+        redis_client.config_set("client-output-buffer-limit", "normal 0 0 0")
+        for each in (large, billing, shared):
+            await each.close()

@@ -26,7 +26,7 @@ async def test_both_kinds_of_client_name_the_limit(full_url, login):
     url = full_url.replace("://", f"://{login}")
     # The refusal races with the first command.
     for _ in range(20):
-        with pytest.raises(BrokerUnavailableError, match=r"maxclients.* 1 for each shard"):
+        with pytest.raises(BrokerUnavailableError, match=r"maxclients.* 2 for each shard"):
             await AsyncClient(url, timeout=10).execute(("PING",))
         with connect(url, timeout=10) as client:
             (error,) = exchange(client, [("PING",)])
@@ -53,4 +53,4 @@ def test_a_connected_dashboard_warns_and_estimates_the_need():
     process = instance(declared={"streams": {"room": 128}, "consumers": {"billing": {"stream": "room"}}})
     (finding,) = findings(redis=state, instances=(process,))
     assert (finding.name, finding.level) == ("maxclients", "warning")
-    assert "about 148 connections, including 128 for consumers" in finding.advice
+    assert "about 276 connections, including 256 for consumers" in finding.advice

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 PER_PROCESS = 20
 """Approximate number of connections from a busy process to one server, excluding per-shard connections."""
-PER_CONSUMED_SHARD = 1
+PER_CONSUMED_SHARD = 2
 
 HINT = (
     f"raise maxclients in Redis: a process needs up to about {PER_PROCESS} connections, plus {PER_CONSUMED_SHARD} for"

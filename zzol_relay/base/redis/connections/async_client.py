@@ -306,6 +306,10 @@ class AsyncClient:
         self._calls = 0
         """How many calls hold or wait for the lock."""
 
+    @property
+    def is_busy(self) -> bool:
+        return self._calls > 0
+
     async def execute(self, *commands: Command, wait: float = 0.0) -> list[Any]:
         """Run the commands as one pipeline and return their replies. A "no such key" error becomes None.
 
