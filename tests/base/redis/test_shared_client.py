@@ -61,8 +61,12 @@ async def test_a_broken_round_trip_fails_its_calls_and_the_next_reconnects(clien
     assert await later == [b"c"]
 
 
-async def test_closing_ends_a_round_trip(clients, redis_proxy):
-    (call,) = await echo_while_stalled(clients, redis_proxy, "a")
+async def test_closing_ends_a_round_trip_and_the_calls_behind_it(clients, redis_proxy):
+    (sent,) = await echo_while_stalled(clients, redis_proxy, "a")
+    unsent = asyncio.create_task(clients.of("b").execute(("ECHO", "b")))
+    await asyncio.sleep(0)
     await clients.close()
-    with pytest.raises(BrokerUnavailableError, match="closed"):
-        await call
+    await until(unsent.done)
+    for call in (sent, unsent):
+        with pytest.raises(BrokerUnavailableError, match="closed"):
+            await call

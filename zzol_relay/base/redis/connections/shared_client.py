@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections.abc import Iterable
 from typing import Any
 
 from zzol_relay.base.background.tasks import end_tasks, start_task
@@ -12,12 +13,14 @@ from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.redis.connections.async_client import AsyncClient, Command, results_of
 from zzol_relay.base.redis.connections.cluster import cluster_url
 
+_CLOSED = "the connection to Redis was closed"
+
 
 class SharedClient:
     """Like ``AsyncClient``, but all the calls that are waiting share the next round trip. Not thread-safe.
 
     A call therefore waits for at most one round trip or timeout before its own. A separate task uses the connection, so
-    a caller that is canceled or gets an error reply doesn't affect the others.
+    a caller that is canceled or gets an error reply doesn't affect the others. A timeout does, so keep replies small.
     """
 
     def __init__(self, client: AsyncClient) -> None:
@@ -39,11 +42,12 @@ class SharedClient:
         if self._sender is not None and not self._sender.done():
             await end_tasks([self._sender])
         self._client.close()
+        _fail(self._waiting, BrokerUnavailableError(_CLOSED))
 
     async def _send_waiting(self) -> None:
         while calls := self._waiting:
             self._waiting = {}
-            failure: Exception = BrokerUnavailableError("the connection to Redis was closed")
+            failure: Exception = BrokerUnavailableError(_CLOSED)
             try:
                 replies = iter(await self._client.ask(*itertools.chain(*calls.values())))
                 for outcome, commands in calls.items():
@@ -53,9 +57,7 @@ class SharedClient:
             except Exception as error:
                 failure = error
             finally:
-                for outcome in calls:
-                    if not outcome.done():
-                        outcome.set_exception(failure)
+                _fail(calls, failure)
 
 
 class SharedClients:
@@ -75,3 +77,9 @@ class SharedClients:
     async def close(self) -> None:
         for client in self._clients.values():
             await client.close()
+
+
+def _fail(outcomes: Iterable[asyncio.Future[list[Any]]], failure: Exception) -> None:
+    for outcome in outcomes:
+        if not outcome.done():
+            outcome.set_exception(failure)
