@@ -86,3 +86,16 @@ def test_the_first_event_of_a_dormant_shard_is_repaired_in_the_next_round(here, 
     assert statuses(here.engine) == {"PENDING": 1}
     here.settle()
     assert [each.sequence for each in entries(here.redis, shards=len(KEYS))] == [1]
+
+
+@ON_ONE_DATABASE
+def test_a_new_or_lost_group_has_its_dormant_shard_checked_in_the_next_round(here, check):
+    """Until the database knows of a group, a consumer can't tell that Redis has lost it, and may skip events."""
+    key = key_among(KEYS, "room:A")
+    wait_until(lambda: key in check())
+    here.redis.xgroup_create(key, "billing", "$", mkstream=True)
+    assert key in check()
+    assert key not in check()
+    here.redis.delete(*here.redis.keys(f"{key}*"))
+    assert key in check()
+    assert [group["name"] for group in here.redis.xinfo_groups(key)] == ["billing"]

@@ -30,7 +30,7 @@ from zzol_relay.outbox.delivery_result import DeliveryResult
 from zzol_relay.recovery.bookmarks import Bookmarks
 from zzol_relay.recovery.failover.other_prefixes import OtherPrefixes
 from zzol_relay.recovery.losses import rules
-from zzol_relay.recovery.losses.dormant import shards_to_skip
+from zzol_relay.recovery.losses.dormant import is_unchanged, shards_to_skip
 from zzol_relay.recovery.losses.known_markings import KnownMarkings
 from zzol_relay.recovery.losses.redis.verification import MAX_ENTRIES_PER_CALL, Lookup, Verifier
 from zzol_relay.recovery.losses.repair import Repair
@@ -196,8 +196,9 @@ class _Round:
         prefix = self._check.prefixes.own
         declared = (key for name, layout in self._layouts.items() for key in stream_keys(prefix, name, layout.shards))
         skipped = shards_to_skip(old.shards, next(self._check.round_numbers)) if skips_dormant else set()
+        skipped = {key for key, now in self._verifier.groups(skipped).items() if is_unchanged(old.shards[key], now)}
         self._begin({*old.shards, *declared}.difference(skipped).union(self._suspects))
-        if skipped and (self.redis_is_unavailable() or any(shard.cause for shard in self._shards.values())):
+        if skipped and any(shard.cause for shard in self._shards.values()):
             self._begin(skipped - self._queried)
         if self.redis_is_unavailable():
             return False

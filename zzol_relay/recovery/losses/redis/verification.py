@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 import itertools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from redis.exceptions import RedisError
@@ -12,9 +12,10 @@ from redis.exceptions import RedisError
 from zzol_relay.base.batches import batched
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.redis.connections.cluster import Servers
-from zzol_relay.base.redis.connections.errors import describe, error_code
+from zzol_relay.base.redis.connections.errors import describe, error_code, is_missing_key
 from zzol_relay.base.redis.connections.sync_client import exchange
 from zzol_relay.base.redis.epochs import epoch_command
+from zzol_relay.base.redis.info import GroupInfo, group_infos
 from zzol_relay.base.redis.keys import ShardKeys, logical_stream
 from zzol_relay.base.redis.scripts import read_script
 from zzol_relay.recovery.losses.shard_state import EntryState, Holdings, PublishedEntry, ShardState, Witness
@@ -128,6 +129,20 @@ class Verifier:
             self._servers.refresh()
             raise BrokerUnavailableError(f"cannot look for entries of {stream_key}: {describe(error)}") from error
         return states
+
+    def groups(self, keys: Collection[str]) -> dict[str, dict[str, GroupInfo]]:
+        """Return each shard's consumer groups."""
+        try:
+            replies = self._servers.ask([(key, ("XINFO", "GROUPS", key)) for key in keys])
+        except RedisError:
+            return {}
+        found = {}
+        for key, reply in zip(keys, replies, strict=True):
+            if not isinstance(reply, Exception):
+                found[key] = group_infos(reply)
+            elif is_missing_key(reply):
+                found[key] = {}
+        return found
 
     def has_any(self, stream_key: str, first: str, last: str) -> bool | None:
         """Return whether the shard has an entry in this inclusive ID range, or None if the command fails."""
