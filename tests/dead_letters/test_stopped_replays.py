@@ -1,5 +1,7 @@
 """Stopping a queued replay makes it a dead letter again."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 from sqlalchemy import text
 
@@ -8,11 +10,13 @@ from tests.support.outbox import add_consumer_dead_letter, column
 from tests.support.waiting import wait_until
 from zzol_relay import DeadLetterFilter, RetryLater
 from zzol_relay.app.internals import process_of
+from zzol_relay.consumers.tasks.callbacks import Callbacks
 from zzol_relay.dead_letters.sql.pending_replays import PendingReplayStore
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 
 ALL = DeadLetterFilter()
+APPLIED = "SELECT 1 FROM zzol_inbox_event WHERE outcome = 'applied'"
 
 
 def stop(relay):
@@ -52,3 +56,31 @@ def test_a_replay_that_waits_for_its_rate_is_stopped(engine, service, start_task
     wait_until(lambda: "DONE" in column(engine, "SELECT status FROM zzol_inbox_dead_letter"))
     wait_until(lambda: stop(relay))
     assert (len(service.calls), relay.consumer_dead_letters.count()) == (1, 1)
+
+
+def test_a_replay_cannot_be_stopped_while_its_success_is_recorded(engine, producer, service, start_task):
+    stopped = []
+
+    def on_success(session, event, result):
+        with ThreadPoolExecutor() as operator:
+            stopped.append(operator.submit(stop, producer).result())
+
+    add_replays(engine, [("A", 1)])
+    start_task(on_success=on_success)
+    wait_until(lambda: column(engine, APPLIED))
+    assert (stopped, column(engine, "SELECT status FROM zzol_inbox_dead_letter")) == ([0], ["DONE"])
+
+
+def test_a_stop_right_after_a_successful_call_leaves_no_open_letter(engine, producer, service, start_task, monkeypatch):
+    commit_replay = Callbacks.commit_replay
+    stopped = []
+
+    async def stop_first(*arguments):
+        stopped.append(stop(producer))
+        await commit_replay(*arguments)
+
+    monkeypatch.setattr(Callbacks, "commit_replay", stop_first)
+    add_replays(engine, [("A", 1)])
+    start_task(on_success=lambda session, event, result: None)
+    wait_until(lambda: column(engine, APPLIED))
+    assert (stopped, len(service.calls), producer.consumer_dead_letters.count()) == ([1], 1, 0)

@@ -41,7 +41,7 @@ from zzol_relay.dead_letters.sql.jobs import JobStore
 from zzol_relay.operations.formatting import parse_number
 
 _BY_AUDIT_PREFIX = {"": EVENTS, "consumer": CONSUMERS, "retries": RETRIES, "undone": UNDONE}
-_MAY_HAVE_CALLED = (Outcome.FAILED, Outcome.DISCARDED, Outcome.UNKNOWN)
+_MAY_HAVE_CALLED = (Outcome.FAILED, Outcome.DISCARDED, Outcome.STOPPED, Outcome.UNKNOWN)
 _PAGE_SIZE = 50
 _MAX_GROUPS = 50
 _MAX_SHOWN_WAITS = 3

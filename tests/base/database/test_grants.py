@@ -335,6 +335,8 @@ def test_the_documented_privileges_fit_an_operator(make_user, engine, producer, 
                     " VALUES ('room', 1, 0, 0, 'db-1')")  # fmt: skip
     env = {"ZZOL_DATABASE_URL": user.url.render_as_string(hide_password=False)}
     assert run_cli("database-restored", **env).out == "the stream room has a new epoch\n"
+    assert run_cli("dead-letters", "stop", "--all", **env).out == "stopped 1\n"
+    assert run_cli("dead-letters", "replay", "1", "--with-older", **env).code == 0
     assert run_cli("dead-letters", "discard", "--pending", "--all", "--consumers", "-y", **env).out == "discarded 1\n"
     done = relay.republish(datetime.now(UTC) - timedelta(hours=1), include_trimmed=True)
     assert (done.restored, done.failed) == (1, 1)
@@ -351,6 +353,8 @@ def test_the_documented_privileges_fit_an_operator(make_user, engine, producer, 
         assert visitor.get("/scheduled").status == 200
         assert visitor.post("/scheduled/cancel", {"id": str(timer.event_id)}).status == 303
         for page in ("/", "/dead-letters", "/consumer-dead-letters", "/audit", f"/events/{events[3].event_id}"):
+            assert visitor.get(page).status == 200, page
+        for page in ("/queued-replays", "/compensated", "/retries", "/audit?actor=ann"):
             assert visitor.get(page).status == 200, page
         assert visitor.get(f"/audit?event={events[0].event_id}").status == 200
         assert visitor.get("/websockets").status == 200

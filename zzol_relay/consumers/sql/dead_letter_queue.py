@@ -126,10 +126,11 @@ class _ReplayStatements:
         self.queued = queued.where(o.id <= bindparam("row")).order_by(o.channel, o.status, o.id).limit(_MAX_QUEUED_ROWS)
 
         # Match the replay count too, because an operator may have replayed the dead letter again since we read it.
-        is_same_replay = (of_rows, c.status == "PENDING", c.replays == bindparam("replay"))
-        end_replay = update_by_key(table).where(*is_same_replay).values(updated_at=utc_now())
-        self.finish = {status: end_replay.values(status=status) for status in ("DONE", "COMPENSATED")}
-        self.put_back = end_replay.values(status="DEAD_LETTER")
+        end_replay = update_by_key(table).where(of_rows, c.replays == bindparam("replay")).values(updated_at=utc_now())
+        # A call that has succeeded closes its letter, even if an operator stopped the replay while it wasn't locked.
+        close = end_replay.where(c.status.in_(OPEN))
+        self.finish = {status: close.values(status=status) for status in ("DONE", "COMPENSATED")}
+        self.put_back = end_replay.where(c.status == "PENDING").values(status="DEAD_LETTER")
 
 
 class DeadLetterQueue:
@@ -312,7 +313,7 @@ class DeadLetterQueue:
             f" ON item.waits_for IN ({', '.join(map(literal, _attempts(dead)))})"
             f" SET letter.status = '{_status_after(outcome)}', letter.updated_at = UTC_TIMESTAMP(6),"
             f" item.outcome = '{outcome.value}', item.waits_for = NULL"
-            f" WHERE letter.id = {dead.id} AND letter.status = 'PENDING' AND letter.replays = {dead.replays}"
+            f" WHERE letter.id = {dead.id} AND letter.status IN {OPEN} AND letter.replays = {dead.replays}"
         )
         try:
             write(connection, statement)

@@ -104,7 +104,7 @@ class Callbacks(Execution):
 
         def transact() -> None:
             with self._adapter.begin(HandlerSpan(self._span_of), self._call, is_replay=True) as transaction:
-                transaction.replay(dead)
+                transaction.replay_after_call(dead)
                 transaction.finish()
 
         # Take none of the live events' slots, because this may have to wait for other consumers' replays.
