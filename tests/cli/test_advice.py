@@ -57,6 +57,17 @@ def test_what_a_replay_runs(without_success, give_up_error, error, words, task, 
     assert ("doesn't refund" in said, "a refund has begun" in said) == (True, give_up_error is not None)
 
 
+def test_an_older_release_would_call_after_a_refund(task, sqlite_engine, cli_env):
+    add_consumer_dead_letter(sqlite_engine, 1)
+    add_failure(sqlite_engine, 1, attempts_without_success=12, give_up_error="GiveUp")
+    older = "replace(replace(counters, 'kind', 'x'), 'refunds_calls', 'y')"
+    execute(sqlite_engine, f"UPDATE zzol_relay_instance SET counters = CAST({older} AS BLOB)")
+    said = run_cli("dead-letters", "show", "1", **cli_env).err
+    assert "Upgrade every process" in said
+    assert "may run the handler or make the call although a refund has begun" in said
+    assert "a refund has begun" in run_cli("dead-letters", "discard", "1", "--yes", **cli_env).err
+
+
 def test_a_begun_refund_waits_for_no_older_letter(task, sqlite_engine, cli_env):
     for number in (1, 2):
         add_consumer_dead_letter(sqlite_engine, number, channel="orders:A", sequence=number)

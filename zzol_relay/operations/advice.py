@@ -36,6 +36,7 @@ Which = Sequence[Any] | DeadLetterFilter
 
 _MAX_READ_ERRORS = 5_000
 _CALLS = "makes the call again, with the same idempotency key."
+_OLD_RELEASE = "old release"
 _RUNS: dict[Plan | str, str] = {
     Handler.kind: "runs the handler again. Its database changes apply once, but other side effects can repeat.",
     "task": _CALLS,
@@ -44,6 +45,8 @@ _RUNS: dict[Plan | str, str] = {
     Plan.CALL: f"{_CALLS} It won't refund, even after GiveUp, because an earlier call may have succeeded.",
     Plan.REFUND: "makes no call, and runs only the refund (on_give_up). An earlier refund may have taken effect.",
     Plan.NOTHING: "makes no call and no refund, because either may have taken effect.",
+    _OLD_RELEASE: "may run the handler or make the call although a refund has begun, because a process still runs"
+    " release 2.1 or older.",
     "": "runs the handler or makes the call again, except for a task whose refund has begun. Start the consumer with"
     " this release to see which.",
 }  # fmt: skip
@@ -177,6 +180,8 @@ class Advisor:
         favors_replay = False
         if Plan.NOTHING in plans:
             next_step = "Find out whether it was paid or refunded, settle it by hand, and then discard it."
+        elif _OLD_RELEASE in plans:
+            next_step = "Upgrade every process that runs this consumer before you replay this event."
         elif Plan.REFUND in plans:
             next_step = "Fix the on_give_up callback, then replay this event."
             favors_replay = True
@@ -208,6 +213,9 @@ class Advisor:
     def _plan(self, store: FailureList[Any, Any], row: Any) -> Plan | str:
         """Return a key of ``_RUNS``."""
         declared = {(each.kind, each.refunds_calls) for each in self._declarations(row.consumer)}
+        is_retry = isinstance(store, RetryStore)
+        if ("", False) in declared and row.give_up_error is not None and not is_retry:
+            return _OLD_RELEASE
         if len(declared) > 1:
             return ""
         # Only a task that refunds keeps track of its successes.
@@ -215,7 +223,7 @@ class Advisor:
         if not refunds_calls:
             return kind if kind in _RUNS else ""
         history = history_of(row)
-        return plan_retry(history) if isinstance(store, RetryStore) else plan_replay(history, row.last_error or "")
+        return plan_retry(history) if is_retry else plan_replay(history, row.last_error or "")
 
     def _unordered(self, store: FailureList[Any, Any], rows: Iterable[Any]) -> set[int]:
         return {row.number for row in rows if row.number and self._plan(store, row) in _AFTER_GIVING_UP}
@@ -235,7 +243,7 @@ class Advisor:
         counts = self._count_plans(store, rows)
         if action == "discard":
             notes = ["A discard doesn't refund: it runs nothing, not even on_give_up."] if rows else []
-            if begun := sum(counts[plan] for plan in _AFTER_GIVING_UP):
+            if begun := sum(counts[plan] for plan in (*_AFTER_GIVING_UP, _OLD_RELEASE)):
                 notes.append(f"For {quantity(begun, 'event')}, a refund has begun, and may have taken effect.")
         elif len(counts) == 1:
             notes = [f"A {action} {_RUNS[plan]}" for plan in counts]
