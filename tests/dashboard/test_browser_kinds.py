@@ -12,7 +12,7 @@ from tests.support import outbox
 from tests.support.backend import SECRET, Backend
 from tests.support.consumers import FAST, ORDERS, order, record, write
 from tests.support.waiting import wait_until
-from zzol_relay import GiveUp
+from zzol_relay import GiveUp, RetryLater
 
 pytestmark = [pytest.mark.browsers, pytest.mark.usefixtures("relay_tables")]
 
@@ -115,6 +115,18 @@ def test_a_task_says_whether_money_moved(engine, service, start_task, open_at):
     sees(on_call, "compensated it")
     page.goto(f"{on_call.url}{LIST}/preview?do=replay-selected&id={page.url.rpartition('/')[2]}")
     sees(on_call, "already compensated")
+
+
+def test_the_page_of_a_retrying_event_says_that_its_refund_has_begun(engine, service, start_task, open_at):
+    def refund(session, event, error):
+        raise RetryLater("the wallet is closed", after=3600)
+
+    service.errors = {1: [GiveUp("refused")]}
+    relay = start_task(on_give_up=refund, compensates=True)
+    (event,) = record(relay, engine, [order("A", 1)])
+    wait_until(lambda: any("wallet" in each.last_error for each in relay.retries.list()))
+    on_call = open_at(relay, f"/events/{event.event_id}")
+    sees(on_call, "A retry makes no call", "An earlier refund may have taken effect")
 
 
 def test_a_webhook_may_have_delivered_its_dead_letter(engine, make_relay, start_consumer, open_at):

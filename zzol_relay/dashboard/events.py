@@ -78,11 +78,16 @@ class EventPages:
         states = await self._site.fetch(parts.consumer_states, [record, before] if before else [record])
         advisor = await self._site.fetch(read_advisor, self._site)
         advice = {letter.id: await self._site.fetch(advisor.advise, letter) for letter in given_up}
+        retry_notes = {
+            each.id: (await self._site.fetch(advisor.outlook, parts.retries.store, "retry", [each.id])).notes
+            for each in history.failures
+            if each.status == "RETRYING"
+        }
         return self._site.render(
             request, "event.html", viewer, states=states, status_of=overall_status, keys=_keys_of(record),
             history=history, record=record, before=before, given_up=given_up, advisor=advisor, advice=advice,
             payload=format_payload(record.payload) if shown else None, cause=parse_event_id(record.causation_id or ""),
-            max_attempts=limits.get(""), policy=settings.on_dead_letter,
+            max_attempts=limits.get(""), policy=settings.on_dead_letter, retry_notes=retry_notes,
         )  # fmt: skip
 
     async def _to_audit_log(self, request: Request, event_id: uuid.UUID) -> Response | None:
