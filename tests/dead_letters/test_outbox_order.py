@@ -2,8 +2,10 @@
 
 import pytest
 
-from tests.support.outbox import column, execute, make_dead, record
+from tests.support.outbox import KEY, column, execute, make_dead, make_due, record
+from tests.support.streams import entries
 from zzol_relay import DeadLetterFilter
+from zzol_relay.base.redis.keys import ShardKeys
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 
@@ -47,3 +49,42 @@ def test_selected_letters_in_later_batches_hold_back_nothing(by_filter, producer
         make_dead(engine, f"sequence = {sequence}", ago=sequence)
     which = DeadLetterFilter() if by_filter else [event.event_id for event in reversed(events)]
     assert producer.dead_letters.replay(which) == 7
+
+
+@pytest.mark.parametrize("is_fixed", [True, False])
+def test_later_replays_share_the_fate_of_one_that_is_refused(is_fixed, producer, make_worker, engine, redis_client):
+    worker = make_worker(max_attempts=3)
+    _, second, *_ = record(producer, engine, count=4)
+    record(producer, engine, "B")
+    make_dead(engine)
+    poison = ShardKeys(KEY).seen(str(second.event_id), 1)
+    redis_client.lpush(poison, "of the wrong type")
+    assert producer.dead_letters.replay(DeadLetterFilter()) == 5
+    worker.run_once()
+    assert redis_client.xlen(KEY) == 2
+    if is_fixed:
+        redis_client.delete(poison)
+    for _ in range(4):
+        make_due(engine)
+        worker.run_once()
+    outcomes = column(engine, "SELECT outcome FROM zzol_relay_job_item ORDER BY letter_id")
+    if not is_fixed:
+        assert column(engine, DEAD) == [2, 3, 4]
+        assert outcomes == ["succeeded", "failed", "declined", "declined", "succeeded"]
+        assert producer.dead_letters.replay(DeadLetterFilter()) == 3
+        assert worker.run_once() == 3
+    assert [each.sequence for each in entries(redis_client) if each.subject == "room:A"] == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize(("policy", "later"), [("skip", "DEAD_LETTER"), ("block", "PENDING")])
+def test_a_later_replay_stays_behind_one_that_crashes_its_poller(policy, later, producer, make_worker, engine):
+    worker = make_worker(on_dead_letter=policy)
+    record(producer, engine, count=2)
+    make_dead(engine)
+    producer.dead_letters.replay(DeadLetterFilter())
+    execute(engine, "UPDATE zzol_outbox_event SET status = 'IN_PROGRESS', retry_count = 9 WHERE sequence = 1")
+    assert worker.run_once() == 0
+    worker.recover()
+    make_due(engine)
+    assert worker.run_once() == 0
+    assert column(engine, "SELECT status FROM zzol_outbox_event ORDER BY sequence") == ["DEAD_LETTER", later]

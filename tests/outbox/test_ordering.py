@@ -78,9 +78,15 @@ def test_an_event_behind_a_failed_one_is_left_for_the_next_batch():
 
 def test_a_replay_need_not_be_in_order_but_the_next_event_waits_for_it():
     rows = [row(5, 5, replays=1), row(6, 6)]
-    plan = plan_for(rows, {5: Status.IN_PROGRESS, 6: Status.PENDING}, "skip")
+    plan = plan_for(rows, {5: Status.DEAD_LETTER, 6: Status.PENDING}, "skip")
     assert sent(plan) == [(5, "replay")]
     assert [r.id for r in plan.leave] == [6]
+
+
+def test_a_replay_waits_for_its_predecessor_unless_they_share_a_batch():
+    rows = [row(5, 5, replays=1), row(6, 6, replays=1)]
+    assert sent(plan_for(rows, {6: Status.PENDING}, "skip")) == [(5, "replay"), (6, "replay")]
+    assert sent(plan_for(rows, {5: Status.IN_PROGRESS, 6: Status.PENDING}, "skip")) == []
 
 
 def test_a_replay_stays_in_order_if_dead_letters_block_their_channel():

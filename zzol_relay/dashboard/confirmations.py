@@ -65,7 +65,7 @@ _MAX_SELECTED_ROWS = 500
 _MAX_PINNED_ROWS = 10_000
 """A confirmation form names up to this many letters by row number. More could exceed the size limit for forms."""
 _MAX_NAMED_LETTERS = 5
-RETURNED = {"consumer-replay": (Outcome.DECLINED, Outcome.HELD), "replay": (Outcome.SKIPPED,)}
+RETURNED = {"consumer-replay": (Outcome.DECLINED, Outcome.HELD), "replay": (Outcome.SKIPPED, Outcome.HELD)}
 """For each kind of job, the outcomes of letters that it left in their list untried. Its page offers to replay them."""
 
 

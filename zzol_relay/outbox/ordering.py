@@ -33,7 +33,7 @@ class Mode(StrEnum):
     event's own.
     """
     REPLAY = "replay"
-    """An operator is replaying the event, so its order isn't checked."""
+    """An operator is replaying the event, so it only has to follow its ``earlier_replay``."""
     RESTORE = "restore"
     """Add an event that Redis has lost, without changing the channel's last sequence number.
 
@@ -74,6 +74,8 @@ class OutgoingEvent:
     """The shard's epoch when ``mode`` was chosen."""
     min_last_sequence: int = 0
     """In HEAD mode, the sequence number that the channel must already have reached in Redis."""
+    earlier_replay: OutgoingEvent | None = None
+    """In REPLAY mode, the predecessor, if it is replayed in the same batch. Redis must have accepted it."""
     former_entry_ids: str = ""
     """Space-separated IDs of this event's earlier entries that Redis has lost, newest first."""
     setback_at_rejection: int | None = None
@@ -157,14 +159,13 @@ def plan_batch(
     for row in sorted(rows, key=channel_order):
         mode = _mode(row, predecessors.get(row.id), policy, unconfirmed)
         before = positions.get(row.previous_position)
-        if mode is None and before is not None and modes.get(before) in (Mode.HEAD, Mode.NEXT):
-            mode = Mode.NEXT
+        if mode is None and before in modes and (mode := _mode_behind(row, modes[before], policy)):
             follows[row.id] = before
         if mode is not None:
             modes[row.id] = mode
             ready.append(row)
         elif before in modes:
-            # The predecessor is a replay. This row can be sent right after it, so it needs no delay.
+            # Only one of the two is a replay. This row can be sent right after it, so it needs no delay.
             leave.append(row)
         else:
             wait.append(row)
@@ -189,13 +190,19 @@ def plan_batch(
     return BatchPlan(tuple(send), tuple(wait), tuple(leave))
 
 
+def _mode_behind(row: OutgoingEvent, before: Mode, policy: DeadLetterPolicy) -> Mode | None:
+    """Return the mode in which the row can follow its predecessor in the same batch, if there is one."""
+    if row.replays and policy == "skip" and not row.former_entry_ids:
+        return Mode.REPLAY if before is Mode.REPLAY else None
+    return Mode.NEXT if before in (Mode.HEAD, Mode.NEXT) else None
+
+
 def _mode(
     row: OutgoingEvent, predecessor: Status | None, policy: DeadLetterPolicy, unconfirmed: Collection[ChannelPosition]
 ) -> Mode | None:
     """Return the row's publish mode, or None if the row must wait or follow its predecessor in the same batch."""
     if row.replays and policy == "skip":
-        # Replays normally ignore order, but one that Redis has lost must be resent after its predecessor.
-        return None if row.former_entry_ids and not predecessor_done(predecessor, policy) else Mode.REPLAY
+        return Mode.REPLAY if predecessor_done(predecessor, policy) else None
     if not row.event.ordered:
         return Mode.UNORDERED
     if row.previous_position in unconfirmed:

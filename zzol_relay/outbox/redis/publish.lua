@@ -4,14 +4,15 @@
 --       2 the shard's hash (epoch, retention_ms, format, setback, closed). A setback is a lossy database failover.
 --       and for each event:
 --       1 the event's deduplication key
---       2 the channel's last sequence number (only used in next and head modes)
+--       2 the channel's last sequence number (next and head modes), or an earlier replay's deduplication key
 --       3 the replay's deduplication key (replay mode), or the channel's failover state, "back" (next and head modes).
 --         In once mode, the deduplication key of the event's alias (a second ID), or key 1 again if it has none.
 -- ARGV  for a single event:
 --       1 mode: next, head, replay, restore, once or unordered (see Mode in outbox/ordering.py)
 --       2 the epoch in which the sender checked the order and chose the shard (unused in restore and once modes)
 --       3 the event's sequence number
---       4 the channel's expected last sequence number: an exact match in next mode, or a minimum in head mode
+--       4 the channel's expected last sequence number: an exact match in next mode, or a minimum in head mode.
+--         In replay mode, 1 if that earlier replay must have been added, and otherwise 0.
 --       5 TTL of the deduplication key, in milliseconds
 --       6 TTL of the channel's last sequence number, in milliseconds
 --       7 onward: the entry's field names and values, ending with the origin (if any) and then the data
@@ -113,6 +114,11 @@ local function publish(k, event)
   end
   if seen and not is_new_again(k, seen, event, ordered) then
     return 'DUPLICATE ' .. seen
+  end
+
+  -- If the key has the wrong type, the earlier replay is at fault, and not this one.
+  if replay and event[4] == '1' and type(redis.pcall('GET', KEYS[k + 2])) ~= 'string' then
+    return 'DEFERRED 0'
   end
 
   local obstacle, back

@@ -283,9 +283,15 @@ class OutboxPublisher:
             seen = shard.seen(event_id)
             third_key = shard.seen(event_id, row.replays) if mode is Mode.REPLAY else shard.setback_state(event.channel)
             before = row.prev_sequence or 0
+            second_key = shard.last_sequence(event.channel)
             if mode is Mode.HEAD:
                 before = row.min_last_sequence
-            keys += (seen, shard.last_sequence(event.channel), third_key)
+            elif mode is Mode.REPLAY:
+                before = 0
+                if (earlier := row.earlier_replay) is not None:
+                    before = 1
+                    second_key = shard.seen(str(earlier.event_id), earlier.replays)
+            keys += (seen, second_key, third_key)
             order = (mode.value, row.epoch, str(event.sequence or 0), str(before))
             events.append([*order, dedup_ttl_ms, self._sequence_ms, *fields])
         script = ("EVAL", PUBLISH) if with_script else ("EVALSHA", PUBLISH_SHA)

@@ -19,7 +19,7 @@ from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.events.event import Event
 from zzol_relay.base.retry_policy import batch_limit
-from zzol_relay.outbox.ordering import BatchPlan, ChannelPosition, DeadLetterPolicy, OutgoingEvent, plan_batch
+from zzol_relay.outbox.ordering import BatchPlan, ChannelPosition, DeadLetterPolicy, Mode, OutgoingEvent, plan_batch
 from zzol_relay.outbox.sql.poller.parking import Hold
 from zzol_relay.outbox.sql.poller.predecessor_query import predecessors_of_locked, probably_sent
 from zzol_relay.outbox.sql.poller.row_locks import RowLocks
@@ -137,8 +137,10 @@ class ClaimQuery:
         return rows, False
 
     def _mark(self, connection: Connection, plan: BatchPlan, token: bytes) -> Sequence[OutgoingEvent]:
+        replays = {row.position: row for row, mode in plan.send if mode is Mode.REPLAY and row.event.ordered}
         for row, mode in plan.send:
             row.mode = mode
+            row.earlier_replay = replays.get(row.previous_position)
         rows = tuple(row for row, _ in plan.send)
         if rows:
             self._mark_claimed.execute(connection, {"ids": [row.id for row in rows], "token": token})
