@@ -88,16 +88,14 @@ def test_it_waits_on_sqlite(sqlite_engine, make_shop, redis_client):
 
 @ON_ONE_DATABASE
 @pytest.mark.extended
-@pytest.mark.parametrize("start", ["explicit", "automatic"])
-def test_an_answer_from_just_before_the_start_is_not_reused(start, release, make_shop, engine, effects, monkeypatch):
-    """An automatic start doesn't sleep, so it only protects a type that wasn't just being skipped."""
-    monkeypatch.setattr(REUSE, 2 if start == "explicit" else 3600)
+def test_an_answer_from_just_before_the_start_is_not_reused(release, make_shop, engine, effects, monkeypatch):
+    monkeypatch.setattr(REUSE, 3600)
     old = release(OLD)
     new = make_shop()
     new.consumer("billing", stream="orders", types=NEW)(write)
-    record(old, engine, [order("A", -1, "bonus" if start == "explicit" else "chat"), order("A", 0)])
+    send_bonus(old, engine, -1)
     effects.wait_for(1)
-    process_of(new).start(may_wait=start == "automatic")
+    process_of(new).start(may_wait=True)
     send_bonus(new, engine)
     wait_until(lambda: old.retries.count() or effects.count() > 1)
     assert effects.of("A") == [0]
@@ -158,7 +156,9 @@ def test_a_failed_announcement_stops_nothing_and_is_repeated(release, engine, ef
 
 @ON_ONE_DATABASE
 @pytest.mark.extended
-def test_handled_events_need_no_query_and_ignored_ones_share_one(release, engine, effects, redis_client, monkeypatch):
+def test_handled_events_need_no_query_and_a_backlog_shares_one(
+    release, make_shop, engine, effects, redis_client, monkeypatch
+):
     monkeypatch.setattr(REUSE, 3600)
     relay = release(OLD)
     queries = []
@@ -171,8 +171,12 @@ def test_handled_events_need_no_query_and_ignored_ones_share_one(release, engine
     record(relay, engine, [order("A", 0)])
     effects.wait_for(1)
     assert not [each for each in queries if "lease_until" in each]
-    for number in range(1, 11):
-        send_bonus(relay, engine, 2 * number)
-        effects.wait_for(1 + number)
+    relay.stop()
+    backlog = [order(f"B{number}", number, type_) for number in range(10) for type_ in ("bonus", *OLD)]
+    record(make_shop().start(), engine, backlog)
+    wait_until(lambda: redis_client.xlen(KEY) == 21)
+    release(OLD)
+    effects.wait_for(11)
     wait_until(lambda: group_is_done(redis_client, key=KEY))
-    assert len([each for each in queries if "lease_until" in each]) == 1
+    # Each worker may ask before another one has the answer.
+    assert 1 <= len([each for each in queries if "lease_until" in each]) <= relay.settings.consumer_concurrency < 10

@@ -255,7 +255,7 @@ async def test_an_event_is_skipped_only_if_every_process_ignores_it(options, seq
 
 @pytest.mark.extended
 @ON_ONE_DATABASE
-async def test_snapshots_share_their_queries_but_not_for_a_new_type(scorer, engine, monkeypatch):
+async def test_snapshots_share_their_queries_but_not_for_a_new_event(scorer, engine, monkeypatch):
     monkeypatch.setattr("zzol_relay.base.deployment.sql.announcements.REUSE_SECONDS", 3600)
     queries = []
 
@@ -267,9 +267,9 @@ async def test_snapshots_share_their_queries_but_not_for_a_new_type(scorer, engi
     scorer.send("room:A", "chat", 1)
     assert [await scorer.position() for _ in range(10)] == [1] * 10
     assert len(queries) == 1
-    process_of(scorer.declare(types=["scored", "bonus"])).start(may_wait=True)
-    scorer.send("room:A", "bonus", 2)
-    assert await scorer.position() == 1
+    process_of(scorer.declare(types=["scored", "chat"])).start(may_wait=True)
+    scorer.send("room:A", "chat", 2)
+    assert await scorer.position() < 2
 
 
 @pytest.mark.extended

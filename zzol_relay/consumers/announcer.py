@@ -13,7 +13,7 @@ from sqlalchemy import Connection
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import log_failure
 from zzol_relay.base.deployment.sql import announcements
-from zzol_relay.base.deployment.sql.announcements import Announcement, Declaration, TypeCache, read_announcements
+from zzol_relay.base.deployment.sql.announcements import Declaration, TypeCache, read_announcements
 from zzol_relay.base.log import get_logger
 from zzol_relay.consumers.consumer import Consumer
 
@@ -30,29 +30,26 @@ class Announcer:
         self._db = database
         self._renewed_at: deque[float] = deque(maxlen=_REMEMBERED_RENEWALS)
 
-    def start(self, *, may_sleep: bool) -> None:
+    def start(self) -> None:
         """Make the first announcement. If that fails, the heartbeat loop makes it."""
         try:
-            if self.announce() and may_sleep and self._db.run_autocommit("announce", self._differs_from_others):
-                # Let the other processes' cached answers expire.
-                time.sleep(announcements.REUSE_SECONDS)
+            self.announce()
         except Exception as error:
             log_failure(_log, "could not announce this process's consumers", error)
 
-    def announce(self) -> bool:
-        """Return whether there was anything to announce. Database errors propagate."""
-        declarations = self._declarations()
-        if declarations:
+    def announce(self) -> None:
+        """Store or renew the declarations. Database errors propagate."""
+        if declarations := set(map(declaration_of, self.consumers())):
             announcements.announce(self._db, declarations)
             self._renewed_at.append(time.monotonic())
-        return bool(declarations)
 
     def newer_types(self, consumer: Consumer) -> TypeCache:
         """Return the types of the consumer's declarations that still count, and have a later date than this one."""
         own = declaration_of(consumer)
 
         def read(connection: Connection) -> list[Declaration]:
-            versions = self._versions(connection, own, announcements.REMEMBERED_SECONDS)
+            found = read_announcements(connection, self._db.tables, own.stream, announcements.REMEMBERED_SECONDS)
+            versions = [each for each in found if each.declaration.name == own.name]
             # If this declaration isn't stored yet, it will have the latest date.
             date = next((each.date for each in versions if each.declaration == own), None)
             # Also count in our own renewals, so that a database outage, in which nobody can renew, ends no declaration.
@@ -61,20 +58,6 @@ class Announcer:
             return [each.declaration for each in versions if date and each.date > date and each.age < max_age]
 
         return TypeCache(read)
-
-    def _declarations(self) -> set[Declaration]:
-        return set(map(declaration_of, self.consumers()))
-
-    def _differs_from_others(self, connection: Connection) -> bool:
-        return any(
-            (each.declaration.types, each.declaration.leaves_unknown) != (own.types, own.leaves_unknown)
-            for own in self._declarations()
-            for each in self._versions(connection, own, announcements.COUNTS_SECONDS)
-        )
-
-    def _versions(self, connection: Connection, own: Declaration, max_age: float) -> list[Announcement]:
-        found = read_announcements(connection, self._db.tables, own.stream, max_age)
-        return [each for each in found if each.declaration.name == own.name]
 
 
 def declaration_of(consumer: Consumer) -> Declaration:

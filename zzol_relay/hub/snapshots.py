@@ -85,7 +85,8 @@ class Snapshots:
         if progress.pending and not _is_up_to_date(reading):
 
             async def is_ignored(entry: Entry) -> bool:
-                return entry.id not in progress.overdue and not await self._may_handle(channel, consumer, entry.type)
+                arrived_at = progress.delivered_at.get(entry.id)
+                return arrived_at is not None and not await self._may_handle(channel, consumer, entry.type, arrived_at)
 
             later = [each for each in progress.pending if entry_order(each) > entry_order(entry_id)]
             with self._redis(key) as client:
@@ -101,11 +102,11 @@ class Snapshots:
             began, state.data, None if _is_up_to_date(reading) else entry_id, reading.handled
         )
 
-    async def _may_handle(self, channel: str, consumer: str, type_: str) -> bool:
+    async def _may_handle(self, channel: str, consumer: str, type_: str, arrived_at: float) -> bool:
         stream = channel.partition(":")[0]
         read = functools.partial(read_declarations, tables=self._tables, stream=stream, consumer=consumer)
         types = self._types.setdefault((stream, consumer), TypeCache(read))
-        cached = types.cached(type_)
+        cached = types.cached(type_, arrived_at)
         return await self._with_connection(lambda each: types.load(each, type_)) if cached is None else cached
 
     def _read_state(self, read: Callable[[Any], Any], session: Session) -> Any:

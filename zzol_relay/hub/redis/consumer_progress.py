@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+import time
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from typing import NamedTuple
 
 from zzol_relay.base.redis.connections.async_client import AsyncClient
@@ -20,12 +21,13 @@ _OVERDUE_MS = 3000
 class Progress(NamedTuple):
     """The consumer has acknowledged every entry up to the ID ``until``, except for the ``pending`` ones.
 
-    The process that has read the ``overdue`` ones may have been killed, and its successor may handle other types.
+    ``delivered_at`` has the monotonic time by which each was delivered. It lacks the overdue ones: their reader may
+    have been killed, and its successor may handle other types.
     """
 
     until: str
     pending: Sequence[str] = ()
-    overdue: frozenset[str] = frozenset()
+    delivered_at: Mapping[str, float] = {}
 
     @property
     def acknowledged(self) -> str:
@@ -41,8 +43,10 @@ async def read_progress(client: AsyncClient, key: str, consumer: str) -> Progres
     (rows,) = await client.run(("XPENDING", key, consumer, "-", group.last_read, _MAX_PENDING_ENTRIES))
     pending = [row[0].decode() for row in rows]
     is_complete = len(pending) < _MAX_PENDING_ENTRIES
-    overdue = frozenset(id_.decode() for id_, _, idle_ms, _ in rows if idle_ms > _OVERDUE_MS)
-    return Progress(group.last_read if is_complete else pending[-1], pending, overdue)
+    # Redis may overstate an idle time by up to a millisecond.
+    now = time.monotonic() + 0.001
+    delivered_at = {id_.decode(): now - idle_ms / 1000 for id_, _, idle_ms, _ in rows if idle_ms <= _OVERDUE_MS}
+    return Progress(group.last_read if is_complete else pending[-1], pending, delivered_at)
 
 
 async def read_entries(client: AsyncClient, key: str, ids: Sequence[str]) -> AsyncGenerator[Entry, None]:

@@ -7,6 +7,7 @@ latest one, which every heartbeat repeats. The dates tell two versions of an app
 from __future__ import annotations
 
 import hashlib
+import math
 import time
 from collections.abc import Callable, Collection, Sequence
 from datetime import datetime
@@ -24,7 +25,7 @@ COUNTS_SECONDS = 65.0
 REMEMBERED_SECONDS = 7 * 86_400.0
 """A declaration that returns within this time keeps its date, so that a rollback doesn't make it the newest."""
 REUSE_SECONDS = 0.5
-"""How long ``TypeCache`` reuses an answer."""
+"""How long ``TypeCache`` reuses an answer, so that a waiting event notices when a declaration has ended."""
 OWN_SCHEMA = {"schema_translate_map": None}
 """The execution options for reading on the application's connection, which may be mapped to a tenant's schema."""
 
@@ -91,16 +92,14 @@ def _row_prefix(stream: str) -> str:
 
 class _Reading(NamedTuple):
     declarations: Sequence[Declaration] = ()
-    expires_at: float = 0.0
-    asked_types: frozenset[str] = frozenset()
+    began_at: float = -math.inf
 
 
 class TypeCache:
     """Tells whether any of the declarations that ``read`` returns has an event's type. Thread-safe.
 
     A process announces a type before it records it, so a query that begins after an event has arrived finds every
-    declaration that matters to it. An answer is therefore reused only for a type that has just occurred, and was thus
-    in use before any announcement that the answer lacks. ``Announcer.start`` outwaits even that reuse.
+    declaration that matters to it. Only the events that had arrived by then share its answer.
     """
 
     def __init__(self, read: Callable[[Connection], Sequence[Declaration]]) -> None:
@@ -111,17 +110,15 @@ class TypeCache:
         """Answer from the latest query, however old it is."""
         return any(each.handles(type_) for each in self._reading.declarations)
 
-    def cached(self, type_: str) -> bool | None:
-        """Return the answer, or None if that needs ``load``."""
+    def cached(self, type_: str, arrived_at: float) -> bool | None:
+        """Return the answer for an event that had arrived by this monotonic time, or None if that needs ``load``."""
         reading = self._reading
-        if type_ in reading.asked_types and time.monotonic() < reading.expires_at:
+        if reading.began_at > max(arrived_at, time.monotonic() - REUSE_SECONDS):
             return any(each.handles(type_) for each in reading.declarations)
         return None
 
     def load(self, connection: Connection, type_: str) -> bool:
-        last = self._reading
-        if (now := time.monotonic()) >= last.expires_at:
-            last = _Reading(expires_at=now + REUSE_SECONDS)
+        began_at = time.monotonic()
         declarations = self._read(connection)
-        self._reading = _Reading(declarations, last.expires_at, last.asked_types | {type_})
+        self._reading = _Reading(declarations, began_at)
         return any(each.handles(type_) for each in declarations)
