@@ -129,6 +129,21 @@ def test_a_declaration_keeps_its_date_for_a_week(absence, waits, release, engine
     assert effects.of("A") == ([] if waits else [2])
 
 
+@pytest.mark.extended
+def test_forgotten_declarations_make_room_but_a_consumer_keeps_its_handler(engine, make_engine, make_shop):
+    url = create_user(engine, "app", without="alembic")
+    database = process_of(make_shop(on=make_engine(url))).database
+    removed = announcements.Declaration("audit", "orders", handler="shop.audit")
+    announcements.announce(database, [removed])
+    versions = [announcements.Declaration("billing", "orders", (f"type{n}",), handler="shop.bill") for n in range(6)]
+    for version in versions:
+        age(engine, "4 DAY")
+        announcements.announce(database, [version])
+    with engine.connect() as connection:
+        stored = announcements.read_announcements(connection, database.tables, "orders")
+    assert [each.declaration for each in sorted(stored, key=lambda each: each.date)] == [removed, *versions[-2:]]
+
+
 @ON_ONE_DATABASE
 @pytest.mark.extended
 def test_an_outage_ends_no_declaration(release, engine, effects):

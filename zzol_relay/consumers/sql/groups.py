@@ -9,7 +9,7 @@ from sqlalchemy import Connection, delete, func, select
 from zzol_relay.base.config.settings import Stream
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import seconds_since, utc_now
-from zzol_relay.base.deployment.sql.announcements import COUNTS_SECONDS, read_announcements
+from zzol_relay.base.deployment.sql.announcements import last_declarations, read_announcements
 from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.consumers.sql.bookmarks import read_bookmarks
@@ -63,11 +63,7 @@ class GroupStore:
     def consumers_with(self, handler: str) -> set[str]:
         """Return the stream's consumers that have this handler function, or had it when they last ran."""
         found = self._db.run_autocommit("groups", lambda each: read_announcements(each, self._db.tables, self._stream))
-        ages: dict[str, float] = {}
-        for declaration, _, age in found:
-            ages[declaration.name] = min(age, ages.get(declaration.name, age))
-        current = (each for each, _, age in found if age < ages[each.name] + COUNTS_SECONDS)
-        return {each.name for each in current if each.handler == handler}
+        return {each.name for each in last_declarations(found) if each.handler == handler}
 
     def seconds_paused(self) -> float:
         """Return how long an operator has been pausing the stream, or 0."""

@@ -2,6 +2,8 @@
 
 ``last_run_at`` is the declaration's *date*, the time of its first announcement. ``lease_until`` is the time of its
 latest one, which every heartbeat repeats. The dates tell two versions of an application apart during a rolling deploy.
+
+A stream keeps a week's declarations, and the last ones of each consumer name, whose group may still exist.
 """
 
 from __future__ import annotations
@@ -10,11 +12,13 @@ import hashlib
 import math
 import time
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import NamedTuple
 
 import msgspec
 from sqlalchemy import Connection, case, select, update
+from sqlalchemy.exc import IntegrityError
 
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, seconds_since, utc_now
@@ -55,21 +59,44 @@ class Announcement(NamedTuple):
 def announce(database: Database, declarations: Collection[Declaration]) -> None:
     """Store the declarations, or renew them with one statement. Database errors propagate."""
     t = database.tables.lease
-    encoded = [(each.stream, msgspec.json.encode(each)) for each in declarations]
-    rows = {_row_prefix(stream) + hashlib.sha256(json).hexdigest()[:14]: json for stream, json in encoded}
+    rows = set(map(_row_name, declarations))
     date = case((t.c.lease_until < from_now(-REMEMBERED_SECONDS), utc_now()), else_=t.c.last_run_at)
     # MySQL assigns from left to right, and the date depends on the previous ``lease_until``.
     renew = update(t).where(t.c.name.in_(rows)).ordered_values(("last_run_at", date), ("lease_until", utc_now()))
 
     def work(connection: Connection) -> None:
         if connection.execute(renew).rowcount < len(rows):
-            insert = t.insert().prefix_with("OR IGNORE" if database.is_sqlite else "IGNORE")
-            for name, json in rows.items():
-                connection.execute(
-                    insert.values(name=name, progress=json, last_run_at=utc_now(), lease_until=utc_now())
-                )
+            for stream in {each.stream for each in declarations}:
+                _store_new(connection, database.tables, stream, declarations)
 
     database.run_autocommit("announce", work)
+
+
+def _store_new(connection: Connection, tables: Tables, stream: str, declarations: Collection[Declaration]) -> None:
+    """Write each new declaration over a forgotten one if there is one, because no role may delete these rows."""
+    t = tables.lease
+    stored = read_announcements(connection, tables, stream)
+    with_handler = {each for each in last_declarations(stored) if each.handler}
+    expired = {each.declaration for each in stored if each.age > REMEMBERED_SECONDS}
+    forgotten = expired - with_handler
+    new = {each for each in declarations if each.stream == stream} - {each.declaration for each in stored}
+    reuse = update(t).where(t.c.lease_until < from_now(-REMEMBERED_SECONDS))
+    for declaration in new:
+        json = msgspec.json.encode(declaration)
+        row = {"name": _row_name(declaration), "progress": json, "last_run_at": utc_now(), "lease_until": utc_now()}
+        old_name = _row_name(forgotten.pop()) if forgotten else None
+        # Another process may have stored the same declaration.
+        with suppress(IntegrityError):
+            if old_name is None or not connection.execute(reuse.where(t.c.name == old_name).values(row)).rowcount:
+                connection.execute(t.insert().values(row))
+
+
+def last_declarations(announcements: Sequence[Announcement]) -> list[Declaration]:
+    """Return each consumer's declarations that count, or that counted when it was last announced."""
+    ages: dict[str, float] = {}
+    for declaration, _, age in announcements:
+        ages[declaration.name] = min(age, ages.get(declaration.name, age))
+    return [each for each, _, age in announcements if age < ages[each.name] + COUNTS_SECONDS]
 
 
 def read_announcements(
@@ -84,6 +111,10 @@ def read_announcements(
         Announcement(msgspec.json.decode(row.progress, type=Declaration), row.last_run_at, float(row.age))
         for row in rows
     ]
+
+
+def _row_name(declaration: Declaration) -> str:
+    return _row_prefix(declaration.stream) + hashlib.sha256(msgspec.json.encode(declaration)).hexdigest()[:14]
 
 
 def _row_prefix(stream: str) -> str:
