@@ -3,6 +3,7 @@
 # ruff: noqa: F811
 
 import functools
+from importlib.machinery import ModuleSpec
 
 import pytest
 
@@ -163,7 +164,10 @@ def test_only_module_level_functions_are_compared():
 
     script = {"__name__": "__main__"}
     exec(compile("def handle(session, event): pass", "/srv/mailer.py", "exec"), script)
+    package = {"__name__": "__main__", "__spec__": ModuleSpec("mailer.__main__", None)}
+    exec(compile("def handle(session, event): pass", "/srv/mailer/__main__.py", "exec"), package)
 
     assert name_of(closure) == name_of(lambda session, event: None) == name_of(functools.partial(write)) == ""
     assert name_of(script["handle"]) == "mailer.handle"
+    assert name_of(package["handle"]) == "mailer.__main__.handle"
     assert name_of(functools.wraps(write)(closure)) == "tests.support.consumers.write"

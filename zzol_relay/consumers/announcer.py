@@ -78,7 +78,9 @@ def _handler_name(consumer: Consumer) -> str:
         function = inspect.unwrap(getattr(function, "func", function))
     if not (inspect.isfunction(function) and function.__qualname__.isidentifier()):
         return ""
-    # Every service's script is called __main__.
-    is_script = function.__module__ == "__main__"
-    module = inspect.getmodulename(function.__code__.co_filename) if is_script else function.__module__
+    module: str | None = function.__module__
+    if module == "__main__":
+        # Every service's script has this name. Under ``python -m``, the spec has the real one.
+        spec = function.__globals__.get("__spec__")
+        module = inspect.getmodulename(function.__code__.co_filename) if spec is None else spec.name
     return f"{module}.{function.__qualname__}"
