@@ -246,7 +246,8 @@ async def test_a_newcomer_gets_no_event_that_the_consumer_ignores(direct, size, 
     ("options", "sequence"),
     [({"types": ["won"]}, 1), ({"types": ["won", "chat"]}, 0), ({}, 0), ({"types": ["won"], "unknown": "leave"}, 0)],
 )
-async def test_an_event_is_skipped_only_if_every_process_ignores_it(options, sequence, scorer):
+async def test_an_event_is_skipped_only_if_every_process_ignores_it(options, sequence, scorer, monkeypatch):
+    monkeypatch.setattr("zzol_relay.base.deployment.sql.announcements.REUSE_SECONDS", 0)
     scorer.send("room:A", "chat", 1)
     assert await scorer.position() == 1
     scorer.declare(**options).start()
