@@ -12,12 +12,13 @@ from sqlalchemy.orm import Session
 from tests.consumers.deadlocks import lose_a_deadlock
 from tests.django.consumer_setup import OUTBOX, _quick, names, start  # noqa: F401 - a fixture
 from tests.django.project.shop.models import Order
-from tests.support.consumers import add_entry, add_numbers, group_is_done, inbox
+from tests.support.consumers import add_entry, add_numbers, add_replays, group_is_done, inbox
 from tests.support.databases import ON_MYSQLDB_TOO, ON_ONE_DATABASE
 from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
 from zzol_relay import RejectedError
-from zzol_relay.django import record
+from zzol_relay.django import record, task
+from zzol_relay.django.management.commands.zzol_consumers import Command
 from zzol_relay.django.transactions import defer_in_test
 from zzol_relay.telemetry import ConsumerFailed
 
@@ -115,6 +116,10 @@ def fail_after_a_block():
     fail()
 
 
+def mark_for_rollback():
+    transaction.set_rollback(True)
+
+
 def leave_a_block_open():
     transaction.atomic().__enter__()
 
@@ -134,7 +139,7 @@ def lose_the_connection():
     ("step", "calls", "failures"),
     [
         (undo_a_block, 1, 0),
-        *((step, 2, 1) for step in (fail, fail_after_a_block, catch_an_error, leave_a_block_open)),
+        *((step, 2, 1) for step in (fail, fail_after_a_block, catch_an_error, mark_for_rollback, leave_a_block_open)),
         *((step, 2, 0) for step in (roll_back, lose_the_connection, db.close_old_connections)),
     ],
 )
@@ -180,6 +185,62 @@ def test_a_handler_that_goes_on_after_a_deadlock_runs_again(handle, engine):
     execute(engine, "INSERT INTO hot VALUES " + ", ".join(f"({number}, 0)" for number in range(200)))
     assert handle(step) == (2, 0)
     assert codes == [1213]
+
+
+@pytest.mark.extended
+@ON_MYSQLDB_TOO
+@pytest.mark.parametrize("step", [fail_after_a_block, mark_for_rollback, roll_back])
+def test_a_replay_with_a_reservation_takes_effect_once(project, engine, step):
+    seen_checkpoints = []
+
+    def handler(event):
+        seen_checkpoints.append(sql(CHECKPOINT)[0])
+        Order.objects.create(name=event.data)
+        if len(seen_checkpoints) == 2:
+            step()
+
+    project(**OUTBOX)
+    add_replays(engine, [("A", 1), ("A", 2)])
+    execute(
+        engine,
+        "INSERT INTO zzol_inbox_event (consumer, event_id, channel, sequence, outcome, processed_at)"
+        " SELECT consumer, event_id, channel, sequence, 'dead', created_at FROM zzol_inbox_dead_letter",
+    )
+    relay = start(handler)
+
+    def is_applied():
+        relay.consumer_dead_letters.replay([dead.id for dead in relay.consumer_dead_letters.list()])
+        return inbox(engine) == {"applied": 2}
+
+    wait_until(is_applied)
+    assert seen_checkpoints[1:] == [2, 2], "the second replay had no reservation"
+    assert (names(engine), column(engine, CHECKPOINT)) == (["1", "2"], [2])
+
+
+@pytest.mark.extended
+@ON_MYSQLDB_TOO
+@pytest.mark.parametrize("step", [fail_after_a_block, mark_for_rollback, roll_back])
+def test_on_success_with_a_reservation_takes_effect_once(project, redis_client, engine, step):
+    seen_checkpoints = []
+    called_back = []
+
+    def on_success(event, result):
+        seen_checkpoints.append(sql(CHECKPOINT)[0])
+        Order.objects.create(name=event.data)
+        transaction.on_commit(lambda: called_back.append(str(event.data)))
+        if len(seen_checkpoints) == 2:
+            step()
+
+    project(**OUTBOX)
+    task("billing", stream="orders", on_success=on_success)(lambda event: None)
+    (relay,) = Command().make_relays(["default"], {"names": []})
+    relay.start()
+    for number in (1, 2):
+        add_entry(redis_client, "A", number, sequence=number)
+        wait_until(lambda: group_is_done(redis_client))
+    assert seen_checkpoints[1] == 2, "the second callback had no reservation"
+    assert names(engine) == called_back == ["1", "2"]
+    assert (inbox(engine), column(engine, CHECKPOINT)) == ({"applied": 2}, [2])
 
 
 @pytest.mark.extended
