@@ -17,7 +17,7 @@ from loadtest.chaos.plan import SILENCES
 from loadtest.chaos.shared import ActionLog
 from loadtest.chaos.verdict import verify
 from loadtest.cli import app
-from loadtest.harness.excuses import Excuse
+from loadtest.harness.excuses import CHAOS_EXCUSES
 from tests.loadtest.planted_faults import FAULTS, plant
 from zzol_relay import Settings
 from zzol_relay.base.database.failed_attempts import FailedAttempt, record_attempts
@@ -80,7 +80,7 @@ def test_a_short_chaos_run_finds_no_fault(chaos):
     assert found["did"]["deadlock caught, then committed"] > 0
     assert found["restored"] > 0
     assert None in evidence.receipts.values(), "no payout was refunded"
-    assert list(found["excuses"]) == list(map(str, Excuse))
+    assert list(found["excuses"]) == list(map(str, CHAOS_EXCUSES))
     assert "scheduled" in {account["path"] for account in found["accounts"]}
     assert min(found["did"][f"{kind} client got an event"] for kind in ("durable", "ordinary")) > 0
     assert min(found["did"][f"client connected by {each}"] for each in ("http_stream", "sse", "events")) > 0
