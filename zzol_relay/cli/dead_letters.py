@@ -482,7 +482,9 @@ def _row(letter: OutboxRecord | ConsumerDeadLetter, kinds: Kinds, tried: Mapping
         attempts = Attempts(letter.retry_count, letter.due_at, is_held=False)
     else:
         attempts = tried[letter.id]
-    mark = "(overtaken) " if getattr(letter, "overtaken", False) else "(held back) " if attempts.is_held else ""
+    mark = "(held back) " if attempts.is_held else ""
+    if getattr(letter, "overtaken", False):
+        mark = "(overtaken) "
     row = (
         # As an argument, the number of an outbox row would select a consumer's dead letter.
         None if kinds.are_both and isinstance(letter, OutboxRecord) else letter.id,

@@ -106,7 +106,9 @@ def _due_time(run_after: datetime | None, alias: str) -> datetime | None:
     """In a test, move a time from ``timezone.now()`` to the test clock. Reusable apps know nothing of our ``now()``."""
     if run_after is None or (clock := process_of(get_relay(alias)).clock()).is_real:
         return run_after
-    at, ours, real = run_after.astimezone(UTC), clock.application_time(), datetime.now(UTC)
+    at = run_after.astimezone(UTC)
+    ours = clock.application_time()
+    real = datetime.now(UTC)
     is_ours = ours <= at <= ours + _TEST_CLOCK_REACH or abs(at - ours) <= abs(at - real)
     return run_after if is_ours else ours + (at - real)
 
