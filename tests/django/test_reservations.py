@@ -1,6 +1,5 @@
 """A lone event needs no savepoint in Django either, and still takes effect once."""
 
-import itertools
 from collections import Counter
 from contextlib import suppress
 
@@ -91,8 +90,13 @@ def test_an_event_takes_six_statements(project, redis_client, monkeypatch):
     start(handler)
     wait_until(lambda: len(questions) == 10)
     # The consumer's threads take turns, and each has its own connection.
-    of_last_thread = [count for driver, count in questions if driver is questions[-1][0]]
-    assert min(later - earlier for earlier, later in itertools.pairwise(of_last_thread)) == 6
+    last = {}
+    costs = []
+    for driver, count in questions:
+        if driver in last:
+            costs.append(count - last[driver])
+        last[driver] = count
+    assert min(costs) == 6
 
 
 def fail():
