@@ -117,9 +117,9 @@ have found it.
 When a durable client may reload
 --------------------------------
 
-A durable client may reload its room only after a setback, or once for each restart or failover of the database around
-which Redis lost data. From the first setback until all are reconciled, it may reload any number of times, because the
-hubs and the database can disagree about its position.
+A durable client may reload its room only after a setback, or once for each restart or failover of the database if Redis
+lost data between the same two rounds of a worker (see ``rounds.py``). From the first setback until all are reconciled,
+it may reload any number of times, because the hubs and the database can disagree about its position.
 
 Once the client has loaded its room after reconciliation and subscribed from that position, another reload needs one of
 these reasons:

@@ -48,6 +48,7 @@ from loadtest.chaos.plan import (
     operations,
     schedule,
 )
+from loadtest.chaos.rounds import Rounds
 from loadtest.chaos.shared import CALM, DURABLE, GENTLE, ActionLog, streams
 from loadtest.chaos.stack import Stack, stop_all
 from loadtest.chaos.tasks import MAIL, PAYOUT
@@ -67,8 +68,6 @@ _MARGIN = 0.05
 """Producers continue until each reader's verified share is this far above the minimum, since it may still drop."""
 _MAX_POSTPONE_SECONDS = 150.0
 """The longest that a Redis data loss is postponed while the relay reconciles the first setback."""
-_MAX_SECONDS_BETWEEN_ROUNDS = 30.0
-"""How long other faults may keep the workers from comparing the database with Redis."""
 _GROUPS = {"consumer": "chaos", "webhook": "chaos-webhook", MAIL: MAIL, PAYOUT: PAYOUT}
 _UNREADABLE = (redis.RedisError, SQLAlchemyError, RelayError, OSError)
 
@@ -385,12 +384,11 @@ def _lossy(plan: Plan, happened: Sequence[Occurrence]) -> list[Period]:
     return [(one.began, one.over) for one in happened if plan.loses_entries(one.fault.kind)]
 
 
-def _possible_restores(plan: Plan, happened: Sequence[Occurrence]) -> list[float]:
-    """Return when the database server restarted or changed, if Redis may have lost data around the same time."""
+def _possible_restores(plan: Plan, happened: Sequence[Occurrence], rounds: Rounds) -> list[float]:
+    """Return when the database server restarted or changed, if Redis may have lost data between the same two rounds."""
     lossy = _lossy(plan, happened)
-    margin = _MAX_SECONDS_BETWEEN_ROUNDS
     changes = [one for one in happened if one.fault.kind in SERVER_CHANGES]
-    return [one.began for one in changes if during(lossy, one.began - margin, one.over + margin)]
+    return [one.began for one in changes if during(lossy, *rounds.around(one.began, one.over))]
 
 
 def _copies(happened: Sequence[Occurrence]) -> dict[Period, Period]:
@@ -431,7 +429,7 @@ def _gather(
         redis_of=scanner.redis_of.copy() if deploys else {},
         setbacks=stack.setbacks.happened if stack.setbacks else (),
         undone_alert=UNDONE in notices,
-        last_noticed=stack.setbacks.last_noticed if stack.setbacks else 0.0,
+        last_noticed=stack.rounds.last_noticed if stack.setbacks else 0.0,
         retention=retention,
         moved=moved or math.inf,
         projected_from=moved - retention[evidence.projected],
@@ -444,7 +442,7 @@ def _gather(
         alerts=alerts,
         notices=notices,
         lossy=lossy,
-        possible_restores=_possible_restores(plan, happened),
+        possible_restores=_possible_restores(plan, happened, stack.rounds),
         split=[(one.began, one.over) for one in happened if plan.has_two_primaries(one.fault.kind)],
     )
 

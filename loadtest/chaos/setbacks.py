@@ -2,9 +2,6 @@
 
 The test finds out what each setback lost by reading the database before and after it.
 
-The *timeline* is the relay's stored record of the setbacks it has detected, and of how far it has reconciled Redis with
-the database.
-
 ``--setbacks`` adds these faults. The last three are skipped with Sentinel or Cluster:
 
 - ``mysql-lagging-failover``: Replication stops for up to 3 s. The primary is then killed, replaced by its replica, and
@@ -32,22 +29,18 @@ reconciled. The durable stream also keeps its entries for an hour, regardless of
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
-import json
 import math
-import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any
 
 from sqlalchemy import Engine, create_engine, text
-from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.pool import NullPool
 
 from loadtest.chaos.evidence import read_handled, read_listed, read_rows
 from loadtest.chaos.facts import Listed, Row, Setback, settled_at
+from loadtest.chaos.rounds import Rounds
 from loadtest.chaos.shared import DURABLE, MIN_UNDONE_EVENTS
 from loadtest.harness import dumps
 from loadtest.harness.replication import ReplicatedDatabase
@@ -56,7 +49,6 @@ from zzol_relay.embedded import DatabaseServer
 
 __all__ = ["DatabaseSetbacks"]
 
-_TIMELINE = text("SELECT progress FROM zzol_relay_duty WHERE name = 'timeline'")
 _SENT_SINCE = text(
     f"SELECT COUNT(*) FROM zzol_outbox_event WHERE channel LIKE '{DURABLE}:%' AND stream_entry_id <> ''"
     " AND created_at > :since"
@@ -75,19 +67,16 @@ class _Contents:
 class DatabaseSetbacks:
     """Injects setbacks, which must not overlap. ``happened`` lists the completed ones."""
 
-    def __init__(self, database: ReplicatedDatabase) -> None:
+    def __init__(self, database: ReplicatedDatabase, rounds: Rounds) -> None:
         self._database = database
+        self._rounds = rounds
         self._setbacks: list[Setback] = []
-        self._checked: list[tuple[float, float]] = []
-        """Timeline samples, as (time of the sample, time up to which the relay had checked entries)."""
         self._newest_since = 0.0
         """The ``since`` time of the most recent setback, which may still be in progress."""
-        self.last_noticed = 0.0
-        """When the relay last detected a setback, according to its timeline."""
 
     @property
     def happened(self) -> list[Setback]:
-        return [dataclasses.replace(one, judged=self._reconciled_at(one)) for one in self._setbacks]
+        return [dataclasses.replace(one, judged=self._rounds.first_after(one.over)) for one in self._setbacks]
 
     @property
     def is_first_reconciled(self) -> bool:
@@ -136,26 +125,6 @@ class DatabaseSetbacks:
         database.proxy.refuse(on=False)
         database.catch_up()
 
-    @contextlib.contextmanager
-    def watching(self) -> Iterator[None]:
-        """While the block runs, record how far the relay has compared Redis with the database."""
-        stop = threading.Event()
-
-        def watch() -> None:
-            while not stop.wait(0.5):
-                with contextlib.suppress(SQLAlchemyError), self._engine(self._database.primary).connect() as connection:
-                    timeline = connection.scalar(_TIMELINE)
-                    if timeline:
-                        self._record_timeline(json.loads(timeline))
-
-        thread = threading.Thread(target=watch, name="watch-timeline", daemon=True)
-        thread.start()
-        try:
-            yield
-        finally:
-            stop.set()
-            thread.join()
-
     def _let_events_pass(self, seconds: float) -> None:
         """Wait for ``seconds``. Before the first setback, also wait up to a minute for enough events to undo."""
         since = datetime.now(UTC).replace(tzinfo=None)
@@ -167,14 +136,6 @@ class DatabaseSetbacks:
                 if connection.scalar(_SENT_SINCE, {"since": since}) >= 3 * MIN_UNDONE_EVENTS:
                     return
             time.sleep(0.2)
-
-    def _record_timeline(self, timeline: Mapping[str, Any]) -> None:
-        self._checked.append((time.time(), timeline["checked_to"] / 1000))
-        for milliseconds in timeline["setbacks"].values():
-            self.last_noticed = max(self.last_noticed, milliseconds / 1000)
-
-    def _reconciled_at(self, setback: Setback) -> float:
-        return next((seen for seen, checked_to in self._checked if checked_to > setback.over), setback.judged)
 
     def _record_setback(self, former: _Contents, kept: _Contents, *, since: float, began: float, over: float) -> None:
         setback = Setback(

@@ -26,6 +26,7 @@ from sqlalchemy.pool import NullPool
 from loadtest.chaos.losses import RedisLosses
 from loadtest.chaos.plan import Plan
 from loadtest.chaos.redises import ClusterRedis, SentinelRedis
+from loadtest.chaos.rounds import Rounds
 from loadtest.chaos.setbacks import DatabaseSetbacks
 from loadtest.chaos.shared import CONSUMER_LEASE_SECONDS, TABLES, streams
 from loadtest.harness.program import Program
@@ -72,6 +73,7 @@ class Stack:
         self._plan = plan
         self._directory = directory
         self._pair: ReplicatedDatabase | None = None
+        self.rounds = Rounds()
         self.setbacks: DatabaseSetbacks | None = None
         self.on_move: Callable[[str], None] = lambda redis_url: None
         self.before_second_loss: Callable[[], None] = lambda: None
@@ -104,8 +106,7 @@ class Stack:
             # Wait until a worker has seen every shard. If an unseen shard loses data, the relay alerts the operator
             # instead of repairing it.
             wait_until(lambda: self._seen_shards() >= sum(one.shards for one in streams(plan.activities)), 60)
-            if self.setbacks is not None:
-                self._exits.enter_context(self.setbacks.watching())
+            self._exits.enter_context(self.rounds.watching(lambda: self.engine))
             self._exits = self._exits.pop_all()
 
     @property
@@ -162,7 +163,7 @@ class Stack:
         self.faults["mysql-switchover"] = lambda _: pair.switch_over()
         self.faults["mysql-failover"] = lambda _: pair.fail_over()
         if plan.setbacks:
-            self.setbacks = DatabaseSetbacks(pair)
+            self.setbacks = DatabaseSetbacks(pair, self.rounds)
             self.faults["mysql-lagging-failover"] = self.setbacks.fail_over
             self.faults["mysql-restore"] = self.setbacks.restore
         return pair.primary, pair.proxy
