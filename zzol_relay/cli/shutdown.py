@@ -18,6 +18,8 @@ from zzol_relay.cli.failures import Exit
 _log = get_logger("zzol_relay.cli")
 
 _EXIT_GRACE_SECONDS = 1.5
+_YOUNG_OBJECTS = 10_000
+"""How many new objects start a collection. A page of events makes several thousand, which soon go by themselves."""
 
 
 class Restart(SystemExit):
@@ -49,8 +51,7 @@ def run_until_stopped(
     if stop_within is None:
         stop_within = max(relay.settings.shutdown_timeout for relay in relays) + _EXIT_GRACE_SECONDS
     if is_program:
-        # Keep the garbage collector from rescanning the imported modules, which slows down draining a backlog.
-        gc.freeze()
+        _tune_garbage_collector()
     reasons = StopReasons()
 
     def run(work: Callable[[], object]) -> None:
@@ -79,6 +80,15 @@ def run_until_stopped(
         forced_exit.cancel()
     if isinstance(first, BaseException):
         raise first
+
+
+def _tune_garbage_collector() -> None:
+    """Keep the collector from rescanning the imported modules and the buffered events, which slows down a backlog."""
+    gc.freeze()
+    young, middle, old = gc.get_threshold()
+    # With 0, the application has turned collections off.
+    if 0 < young < _YOUNG_OBJECTS:
+        gc.set_threshold(_YOUNG_OBJECTS, middle, old)
 
 
 def _stuck_call(relays: Sequence[Relay]) -> RelayError | None:
