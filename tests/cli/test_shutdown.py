@@ -31,12 +31,16 @@ import gc, os, signal, sys
 from zzol_relay.cli.shutdown import run_until_stopped
 
 before = gc.get_freeze_count()
+gc.set_threshold(int(sys.argv[2]))
 run_until_stopped([], lambda: os.kill(os.getpid(), signal.SIGTERM), lambda: None, stop_within=60,
                   is_program=sys.argv[1] == "command")
-sys.exit(3 if gc.get_freeze_count() > before else 4)
+assert (gc.get_freeze_count() > before) == (sys.argv[1] == "command")
+assert gc.get_threshold()[0] == int(sys.argv[3])
 """
 
 
-@pytest.mark.parametrize(("role", "code"), [("command", 3), ("caller", 4)])
-def test_only_a_commands_own_process_exempts_its_modules_from_garbage_collection(role, code, run_child):
-    assert run_child(FREEZING, role).wait() == code
+@pytest.mark.parametrize(
+    ("role", "threshold", "tuned"), [("command", "700", "10000"), ("command", "0", "0"), ("caller", "700", "700")]
+)
+def test_only_a_commands_own_process_tunes_the_garbage_collector(role, threshold, tuned, run_child):
+    assert run_child(FREEZING, role, threshold, tuned).wait() == 0
