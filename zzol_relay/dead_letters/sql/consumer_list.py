@@ -93,7 +93,8 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
         chosen = select(c.id, c.channel, c.sequence).where(c.consumer == consumer, c.channel.in_(channels))
         # A letter stays open if a republish applies its event, so it's not enough to leave out the overtaken ones.
         is_unapplied = c.sequence > func.coalesce(applied_in_channel(self._db.tables), 0)
-        chosen = chosen.where(c.status == Status.DEAD_LETTER.value, is_unapplied)
+        newest = max(max(sequences.values()) for sequences in channels.values())
+        chosen = chosen.where(c.status == Status.DEAD_LETTER.value, is_unapplied, c.sequence < newest)
         return self._db.read("dead_letters", force_index(chosen, self._t, f"ix_{self._t.name}_channel"))
 
     def out_of_order(self, only_rows: Collection[int] | None) -> ConsumerDeadLetterStore:
