@@ -210,6 +210,21 @@ async def test_a_loss_that_trimming_has_covered_is_refused_unless_its_rows_remai
 
 
 @pytest.mark.extended
+async def test_the_remedy_works_for_a_later_version_once_the_new_redis_has_trimmed(deploy):
+    here = deploy(Stream("room"), restore="manual")
+    here.publish()
+    await count(here, version=2)
+    here.redis.flushall()
+    remedy = await refusal(here, "is new or was emptied", version=2)
+    for _ in range(3):
+        await asyncio.to_thread(here.app.publish_sync, "room:A", "t")
+    here.redis.xtrim(KEY, maxlen=1, approximate=False)
+    assert await count(here, version=2, **remedy) == 2, "the row in the outbox, and the entry that is left"
+    with pytest.raises(ConfigurationError, match="can't rebuild"):
+        await count(here, version=3, **remedy)
+
+
+@pytest.mark.extended
 async def test_lost_direct_events_are_no_reason_to_refuse(deploy, monkeypatch):
     monkeypatch.setattr(RepairStore, "kept_for", lambda *_: 1.0)
     here = deploy(SHORT_LIVED)

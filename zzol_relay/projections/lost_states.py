@@ -136,6 +136,12 @@ class LostStates:
         """Return whether the application accepts what was lost before the epoch that began at this entry ID."""
         return entry_order(began)[0] / 1000 <= self._accepted_until
 
+    async def accepts_emptied(self, key: str, began: str) -> bool:
+        """Return whether the shard lacks a snapshot because of a loss that the application accepts."""
+        with _unless_without_tables():
+            return self.accepts(began) and await self._was_emptied(key)
+        return False
+
     async def is_incomplete(self, load: Load, now_ms: int) -> bool:
         """Return whether a snapshot is known to lack lost events. Never raises, and barely waits for the database."""
         with contextlib.suppress(Exception):
@@ -153,12 +159,15 @@ class LostStates:
             return is_trimmed and not await self._thread.run(any, map(self._history.birth, keys))
         return True
 
+    async def _was_emptied(self, key: str) -> bool:
+        _, birth = await self._store.epoch_and_birth(key)
+        return await self._thread.run(self._history.birth, key) not in ("", birth)
+
     async def _are_lost(self, load: Load, now_ms: int) -> bool:
         key = load.key
         history = self._history
-        _, birth = await self._store.epoch_and_birth(key)
         with _unless_without_tables():
-            if not load.saved.epoch and await self._thread.run(history.birth, key) in ("", birth):
+            if not load.saved.epoch and not await self._was_emptied(key):
                 return False
             after = later(load.after, id_before(await load.fetched_below()))
             pages = history.unrepaired_entries(key, after, load.began, now_ms)

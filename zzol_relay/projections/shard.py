@@ -377,7 +377,8 @@ class ProjectionShard(Generic[S]):
                 if gap.missing != 0 and not accept_gap:
                     return False
                 if gap.missing != 0:
-                    if has_no_snapshot and not is_new:
+                    is_rebuild = has_no_snapshot and not is_new
+                    if is_rebuild and not await context.lost_states.accepts_emptied(self.key, self._live.check.lost_to):
                         raise self._cannot_rebuild()
                     states.seen.missed(page.kept_from)
                 async for entry in gap.entries():
