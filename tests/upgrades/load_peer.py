@@ -2,6 +2,7 @@
 
 Usage: load_peer.py NAME, with DATABASE_URL and ZZOL_REDIS_URL. It takes commands like ``upgrade_peer.py``.
 The table ``sent`` lists each event that must be handled, and ``handled`` each time that it was.
+The table ``called`` lists each call of a task that took effect.
 """
 
 import asyncio
@@ -9,6 +10,7 @@ import contextlib
 import inspect
 import itertools
 import os
+import subprocess
 import sys
 import threading
 from datetime import UTC, datetime, timedelta
@@ -18,13 +20,18 @@ from sqlalchemy import create_engine, text
 from websockets.asyncio.server import serve
 
 import zzol_relay
-from zzol_relay import DeadLetterFilter, Relay, RetryLater, Stream, migrate
+from zzol_relay import DeadLetterFilter, GiveUp, Relay, RetryLater, Stream, migrate
 from zzol_relay.app.internals import process_of
 from zzol_relay.hub import Tokens
 from zzol_relay.outbox.recurring.sql.store import RecurringStore
 
 NAME = sys.argv[1]
-STREAMS = [Stream(name="room"), *(Stream(name=name, groups=True) for name in ("order", "payout", "sale", "stock"))]
+STREAMS = [
+    Stream(name="room"),
+    Stream(name="transfer", groups=True, shards=2),
+    *(Stream(name=name, groups=True) for name in ("order", "payout", "sale", "stock", "mail")),
+]
+LONG_BACKOFF = {"max_attempts": 5, "retry_delay": "1h", "retry_delay_max": "1h"}
 engine = create_engine(os.environ["DATABASE_URL"])
 read_schedules = RecurringStore.read
 
@@ -52,6 +59,40 @@ def refund(session, event, error):
     note(session, event, "refunded")
 
 
+def note_call(connection, event):
+    connection.execute(text("INSERT INTO called VALUES (:id)"), {"id": str(event.event_id)})
+
+
+def transfer(event):
+    """The bank answers a "delayed" transfer only when the release that didn't record it asks."""
+    if event.type == "refused":
+        raise GiveUp("the account is closed")
+    if event.type == "delayed" and event.key == f"delayed-{NAME}":
+        raise TimeoutError("the bank does not answer")
+    with engine.begin() as connection:
+        note_call(connection, event)
+
+
+def send_mail(event):
+    """Fail unless replayed. A replay is postponed until the test lets its number through."""
+    if not event.replayed:
+        raise TimeoutError("the mail server does not answer")
+    with engine.begin() as connection:
+        if event.sequence > connection.scalar(text("SELECT last_sequence FROM gate")):
+            raise RetryLater(after=0.2)
+        note_call(connection, event)
+
+
+def book(session, event, result):
+    note(session, event, event.type)
+
+
+def exit_code(*arguments):
+    """Run this release's ``zzol-relay``."""
+    command = [sys.executable, "-P", "-m", "zzol_relay.cli", "--database-url", os.environ["ADMIN_URL"], *arguments]
+    return subprocess.run(command, stdin=subprocess.DEVNULL, stdout=sys.stderr, check=False).returncode
+
+
 class Shop:
     async def start(self):
         """Returns the hub's port."""
@@ -59,9 +100,12 @@ class Shop:
             engine, STREAMS, name=NAME, redis_timeout=10, poll_interval=0.1, consumer_idle=0.5, recovery_interval=0.2
         )
         relay.consumer("orders", stream="order", max_attempts=1)(handle)
-        relay.consumer("payouts", stream="payout", max_attempts=5, retry_delay="1h", retry_delay_max="1h")(handle)
+        relay.consumer("payouts", stream="payout", **LONG_BACKOFF)(handle)
         relay.consumer("sales", stream="sale", max_attempts=1, on_give_up=refund, compensates=True)(handle)
         relay.consumer("stock", stream="stock", max_attempts=1)(self._restock)
+        refunds = {"on_give_up": refund, "compensates": True}
+        relay.task("transfers", stream="transfer", rate="20/s", on_success=book, **refunds, **LONG_BACKOFF)(transfer)
+        relay.task("mails", stream="mail", rate="100/s", on_success=book, max_attempts=1)(send_mail)
         relay.recurring("order:report", "hourly", cron="0 * * * *")
         self._stopping = threading.Event()
         self._running = running = contextlib.AsyncExitStack()
@@ -84,26 +128,47 @@ class Shop:
     def migrate(self):
         migrate(os.environ["ADMIN_URL"])
 
+    def check_schema(self):
+        return exit_code("migrate", "--check")
+
+    def check_health(self):
+        return exit_code("status", "--health")
+
     def check_schedules(self):
         process_of(self.relay).recurring.run_once()
 
     def leave_work(self):
-        """Leave a dead letter, a waiting retry with an event behind it, and a timer for tomorrow."""
+        """Leave a dead letter, a refund, two waiting retries with an event behind each, and a timer for tomorrow."""
         with self.relay.begin(engine) as connection:
             self._record(connection, f"order:dead-{NAME}", "risky")
             self._record(connection, f"payout:{NAME}", "risky")
             self._record(connection, f"payout:{NAME}", "behind")
+            self._record(connection, f"transfer:refused-{NAME}", "refused")
+            self._record(connection, f"transfer:delayed-{NAME}", "delayed")
+            self._record(connection, f"transfer:delayed-{NAME}", "behind")
             self._record(connection, f"order:later-{NAME}", "timer", at=timedelta(days=1))
 
     def leave_an_incident(self):
-        """Leave 25 dead letters in each of two channels."""
+        """Leave 25 dead letters in each of two channels, both of a consumer and of a task."""
         with self.relay.begin(engine) as connection:
             for channel in 25 * ["stock:A", "stock:B"]:
                 self._record(connection, channel, "restocked")
+            for channel in 25 * ["mail:A", "mail:B"]:
+                self._record(connection, channel, "mailed")
 
     def replay_the_incident(self):
         with self._operator() as relay:
-            return relay.consumer_dead_letters.replay(DeadLetterFilter(consumer="stock"))
+            return [relay.consumer_dead_letters.replay(DeadLetterFilter(consumer=name)) for name in ("stock", "mails")]
+
+    def send_a_burst(self):
+        """Record three seconds' worth of transfers."""
+        with self.relay.begin(engine) as connection:
+            for number in range(60):
+                self._record(connection, f"transfer:burst-{number % 20}", "burst")
+
+    def retry_transfers(self):
+        with self._operator() as relay:
+            relay.retries.retry(DeadLetterFilter(consumer="transfers"))
 
     async def block(self):
         await self._hub.block(f"blocked by {NAME}")
@@ -153,6 +218,7 @@ class Shop:
             if number % 4 == 0:
                 with self.relay.begin(engine) as connection:
                     self._record(connection, channel, "timer", at=timedelta(seconds=0.5))
+                    self._record(connection, f"transfer:{number % 5}", "transferred")
                     canceled = self.relay.record(connection, channel, "canceled", {}, at=timedelta(days=1))
                 with self.relay.begin(engine) as connection:
                     assert self.relay.cancel(connection, canceled.event_id)

@@ -1,11 +1,14 @@
-"""A busy deployment of release 2.0 follows the upgrade page, and then rolls back. Nothing is lost or doubled.
+"""A busy deployment of the previous release follows the upgrade page, and then rolls back. Nothing is lost or doubled.
 
-It has timers, blocks, waiting retries and dead letters, and one replay is in progress throughout.
+It has tasks with rates, timers, blocks, waiting retries and dead letters. A consumer's replay and a task's replay are
+in progress throughout.
 """
 
 import asyncio
 import re
+import time
 import uuid
+from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -24,6 +27,7 @@ TABLES = (
     "CREATE TABLE sent (event_id CHAR(36) PRIMARY KEY)",
     "CREATE TABLE handled (id INT PRIMARY KEY AUTO_INCREMENT, event_id CHAR(36), channel VARCHAR(64), sequence INT,"
     " what VARCHAR(16), handler VARCHAR(8), KEY (event_id))",
+    "CREATE TABLE called (event_id CHAR(36))",
     "CREATE TABLE bank AS SELECT 1 AS is_down",
     "CREATE TABLE gate AS SELECT 0 AS last_sequence",
     "CREATE TABLE clock AS SELECT TIMESTAMP(UTC_DATE() - INTERVAL 1 DAY, '00:30') AS now",
@@ -41,7 +45,7 @@ class Deployment:
         for statement in TABLES:
             execute(engine, statement)
         self._run(f"CREATE USER 'zzol_app'@'%' IDENTIFIED BY '{self.url.password}'")
-        for table in ("sent", "handled", "bank", "gate", "clock"):
+        for table in ("sent", "handled", "called", "bank", "gate", "clock"):
             self._run(f"GRANT SELECT, INSERT ON `game`.{table} TO 'zzol_app'@'%'")
 
     def grant(self, page):
@@ -71,9 +75,20 @@ class Deployment:
 
     def continue_the_replay(self):
         """Let five more dead letters of each channel through."""
-        expected = self.count("handled WHERE what = 'restocked'") + 10
+        replayed = "handled WHERE what IN ('restocked', 'mailed')"
+        expected = self.count(replayed) + 20
         execute(self._engine, "UPDATE gate SET last_sequence = last_sequence + 5")
-        self.wait_for("handled WHERE what = 'restocked'", expected)
+        self.wait_for(replayed, expected)
+
+    @contextmanager
+    def during_a_burst(self, version):
+        """Run the block while 60 calls wait for the rate of 20 a second. Release 2.1 may start 20 of them at once."""
+        expected = self.count("handled WHERE what = 'burst'") + 60
+        started = time.monotonic()
+        version("send_a_burst")
+        yield
+        self.wait_for("handled WHERE what = 'burst'", expected)
+        assert time.monotonic() - started > 1.5
 
 
 def admitted(port, *users):
@@ -101,7 +116,8 @@ def test_an_upgrade_and_its_rollback_keep_all_work(tmp_path, engine, redis_serve
     new = Version(run_child(PEER, "new", PYTHONPATH=str(ROOT), **servers), ROOT)
 
     def waiting_retries():
-        return column(engine, "SELECT next_at FROM zzol_relay_failure WHERE consumer = 'payouts' ORDER BY next_at")
+        waiting = "channel LIKE 'payout:%' OR channel LIKE 'transfer:delayed-%'"
+        return column(engine, f"SELECT next_at FROM zzol_relay_failure WHERE {waiting} ORDER BY next_at")
 
     old("migrate")
     deployment.grant(tmp_path / "docs/deploy/grants-app.sql")
@@ -110,46 +126,55 @@ def test_an_upgrade_and_its_rollback_keep_all_work(tmp_path, engine, redis_serve
     old("leave_work")
     old("block")
     old("leave_an_incident")
-    deployment.wait_for("zzol_inbox_dead_letter", 51)
-    assert old("replay_the_incident") == 50
+    deployment.wait_for("zzol_inbox_dead_letter", 102)
+    assert old("replay_the_incident") == [50, 50]
     deployment.continue_the_replay()
-    wait_until(waiting_retries, MAX_WAIT)
+    wait_until(lambda: len(waiting_retries()) == 2, MAX_WAIT)
     retries = waiting_retries()
     deployment.run_for_an_hour(old)
 
     # The upgrade. The old grants are enough.
+    assert new("check_schema") == 4
     new("migrate")
     deployment.run_for_an_hour(old)
     port = new("start")
     deployment.run_for_an_hour(new, old)
-    deployment.continue_the_replay()
-    old("stop")
+    with deployment.during_a_burst(new):
+        deployment.continue_the_replay()
+    with deployment.during_a_burst(old):
+        old("stop")
     deployment.run_for_an_hour(new)
     deployment.continue_the_replay()
     new("block")
     blocked = ["blocked by old", "blocked by new"]
     assert admitted(port, "ann", *blocked) == ["ann"]
     assert waiting_retries() == retries
+    new("retry_transfers")
+    deployment.wait_for("handled WHERE channel = 'transfer:delayed-old'", 2)
+    assert (new("check_schema"), new("check_health")) == (0, 0)
 
     new("use_named_timers")
     new("use_other_new_features")
     new("leave_work")
     blocked.append("blocked in a transaction")
-    deployment.wait_for("zzol_inbox_dead_letter", 53)
-    wait_until(lambda: len(waiting_retries()) == 2, MAX_WAIT)
+    deployment.wait_for("zzol_inbox_dead_letter", 105)
+    wait_until(lambda: len(waiting_retries()) == 4, MAX_WAIT)
     deployment.wait_for("zzol_relay_block WHERE revision IS NOT NULL", 3)
 
     # The rollback.
-    port = old("start")
+    with deployment.during_a_burst(new):
+        port = old("start")
     deployment.run_for_an_hour(old, new)
     deployment.continue_the_replay()
-    new("stop")
+    with deployment.during_a_burst(new):
+        new("stop")
     deployment.run_for_an_hour(old)
     deployment.continue_the_replay()
     assert admitted(port, "ann", *blocked) == ["ann"]
+    assert (old("check_schema"), old("check_health")) == (0, 0)
     old("stop_recording")
 
-    # Release 2.0 finishes the work of both releases, and gets the compensated event a second time.
+    # The old release finishes the work of both releases, and gets the compensated event a second time.
     execute(engine, "UPDATE bank SET is_down = 0")
     execute(engine, "UPDATE zzol_outbox_scheduled SET due_at = UTC_TIMESTAMP() WHERE due_at IS NOT NULL")
     assert old("replay") == 2
@@ -165,9 +190,14 @@ def test_an_upgrade_and_its_rollback_keep_all_work(tmp_path, engine, redis_serve
 
     assert column(engine, "SELECT what FROM handled WHERE channel = 'sale:1' ORDER BY id") == ["refunded", "marker"]
     assert column(engine, "SELECT what FROM handled WHERE channel = 'order:named'") == ["named"]
-    replayed_by = column(engine, "SELECT handler FROM handled WHERE channel = 'stock:A' ORDER BY id")
-    assert (replayed_by[0], replayed_by[10], replayed_by[20]) == ("old", "new", "old")
-    assert column(engine, "SELECT outcome FROM zzol_relay_job_item WHERE consumer = 'stock'") == 50 * ["succeeded"]
+    for consumer, channel in (("stock", "stock:A"), ("mails", "mail:A")):
+        replayed_by = column(engine, f"SELECT handler FROM handled WHERE channel = '{channel}' ORDER BY id")
+        assert (replayed_by[0], replayed_by[10], replayed_by[20]) == ("old", "new", "old")
+        outcomes = column(engine, f"SELECT outcome FROM zzol_relay_job_item WHERE consumer = '{consumer}'")
+        assert outcomes == 50 * ["succeeded"]
+    assert column(engine, "SELECT what FROM handled WHERE channel LIKE 'transfer:refused-%'") == 2 * ["refunded"]
+    booked = "SELECT event_id FROM handled WHERE channel REGEXP '^(transfer|mail):' AND what != 'refunded'"
+    assert sorted(column(engine, "SELECT event_id FROM called")) == sorted(column(engine, booked))
     assert deployment.count("handled WHERE what = 'hourly'") == deployment.hours
     assert deployment.count("handled") == deployment.count("sent") + deployment.hours
     assert sorted(column(engine, "SELECT DISTINCT handler FROM handled")) == ["new", "old"]
