@@ -9,6 +9,7 @@ from tests.support.outbox import column, execute
 from tests.support.waiting import wait_until
 from zzol_relay import GiveUp, Settings, migrate
 from zzol_relay.hub.private_data.private_fields import PrivateFields
+from zzol_relay.reshard.sql import ReshardStore
 
 pytestmark = [pytest.mark.upgrades, pytest.mark.regular, ON_ONE_DATABASE]
 
@@ -20,6 +21,11 @@ FAILURE = """
     VALUES (x'5edf712db35bc1006ade88a556354da3', 'billing', 'zzol:{{orders:0}}', 'orders:A', 1, 'order.paid', 'ENDED',
         2, '1767225600 1767225601', 'OSError: closed', 'app.py:21 in pay', '', UTC_TIMESTAMP(), UTC_TIMESTAMP(),
         '2026-01-01', {give_up_error}, {count})
+"""
+SEALED_SHARD = """
+    INSERT INTO zzol_relay_shard (stream_key, epoch, kept_from, given_up_until, left_out)
+    VALUES ('zzol:{room:0}', '5f0c1e9a', '1767225700000-4', '1767225700000-4',
+        '[["1767225610000-0","1767225610000-0"],["1767225600000-0","1767225700000-3"]]')
 """
 GAVE_UP = "'GiveUp: refused'"
 REFUND_FAILED = "GiveUp: refused; then on_give_up failed: TimeoutError: late"
@@ -94,6 +100,13 @@ def test_a_retry_from_2_1_is_refunded_only_if_its_refund_has_begun(give_up_error
     add_entry(redis_client, "A", 1, id=EVENT_ID, sequence=1)
     done, _ = run()
     assert done == effects
+
+
+def test_undoing_a_seal_keeps_the_range_of_a_lost_witness(relay_tables, engine, database):
+    execute(engine, SEALED_SHARD)
+    ReshardStore(database).undo_seal(["zzol:{room:0}"])
+    assert column(engine, "SELECT given_up_until FROM zzol_relay_shard") == ["1767225600000-0"]
+    assert column(engine, "SELECT left_out FROM zzol_relay_shard") == [b'[["1767225610000-0","1767225610000-0"]]']
 
 
 async def test_the_former_names_of_a_private_field_stay_private(engine, database):

@@ -21,20 +21,28 @@ ENTRIES = [
         b'[{"consumer":"billing","type":"paid","cause":"KeyError at app.py:21 in pay","count":2}],"skipped":1}',
     ),
 ]
+WITH_OLDER_LETTERS = (
+    b'{"ids":[17,18],"older_letters_included":1,"filter":{"error":"iban"},"job":"0b7e4d21c9a85f36e3a9167c",'
+    b'"channel":"orders:A","letters":[{"consumer":"billing","type":"paid","cause":"KeyError","count":2}]}'
+)
 LETTERS = "2 paid for billing (KeyError at app.py:21 in pay)"
+
+
+def add(engine, action, affected, detail):
+    execute(
+        engine,
+        "INSERT INTO zzol_relay_audit (at, actor, action, affected, detail)"
+        " VALUES ('2027-01-05 06:00:00', 'ann', :action, :affected, :detail)",
+        action=action,
+        affected=affected,
+        detail=detail,
+    )
 
 
 @pytest.fixture(autouse=True)
 def samples(relay_tables, engine):
-    for action, affected, detail in ENTRIES:
-        execute(
-            engine,
-            "INSERT INTO zzol_relay_audit (at, actor, action, affected, detail)"
-            " VALUES ('2027-01-05 06:00:00', 'ann', :action, :affected, :detail)",
-            action=action,
-            affected=affected,
-            detail=detail,
-        )
+    for entry in ENTRIES:
+        add(engine, *entry)
 
 
 def test_the_dashboard_shows_the_details(admin):
@@ -45,6 +53,15 @@ def test_the_dashboard_shows_the_details(admin):
     assert "first channel orders:Askipped 1" in words(page)
     assert 'href="/jobs/5f0c1e9a7b3d2c485f0c1e9a"' in page.text
     assert LETTERS in words(admin.get(f"/audit?event={EVENT_ID}"))
+
+
+def test_a_replay_that_included_older_letters(admin, engine, database_url):
+    add(engine, "consumer-replay", 2, WITH_OLDER_LETTERS)
+    page = words(admin.get("/audit"))
+    assert "older letters included 1" in page
+    assert 'error contains "iban"' in page
+    newest = run_cli("--database-url", database_url, "dead-letters", "audit").rows[1]
+    assert "2 paid for billing (KeyError)" in newest[-1]
 
 
 def test_the_command_line_shows_the_details(database_url):

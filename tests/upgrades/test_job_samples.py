@@ -42,6 +42,12 @@ HELD = """
         ('5f0c1e9a7b3d2c485f0c1e9a', 1, 1, 18, NULL, 'orders:B', 'billing', 'paid', 'KeyError', 'declined', '', '',
             NULL, '2027-01-05 06:00:00')
 """
+HELD_IN_THE_OUTBOX = """
+    INSERT INTO zzol_relay_job_item (job_id, position, letters, letter_id, event_id, channel, consumer, event_type,
+        cause, outcome, reason, other_actor, waits_for, created_at)
+    VALUES ('5f0c1e9a7b3d2c485f0c1e9a', 0, 1, 18, x'0b7e4d21c9a85f36e3a9167cd04b82f5', 'orders:A', '', 'paid',
+        'WRONGTYPE', 'declined', '', 'event 5edf712d-b35b-c100-6ade-88a556354da3', NULL, '2027-01-05 06:00:00')
+"""
 
 
 def test_a_held_replay_is_told_from_a_declined_one(relay_tables, engine, database):
@@ -52,6 +58,17 @@ def test_a_held_replay_is_told_from_a_declined_one(relay_tables, engine, databas
     results = JobResults(database)
     assert results.totals(job) == {"held": 1, "declined": 1}
     assert [item.explanation for item in results.items(job, None, limit=9)] == ["behind dead letter 12", ""]
+
+
+def test_an_outbox_replay_that_was_held_names_the_older_event(relay_tables, engine, database):
+    for statement in (JOB.replace("consumer-replay", "replay"), HELD_IN_THE_OUTBOX):
+        execute(engine, statement)
+    job = JobStore(database).get("5f0c1e9a7b3d2c485f0c1e9a")
+    assert job is not None
+    results = JobResults(database)
+    assert results.totals(job) == {"held": 1}
+    (item,) = results.items(job, None, limit=9)
+    assert item.explanation == "behind event 5edf712d-b35b-c100-6ade-88a556354da3"
 
 
 def test_a_postponed_retry_is_read(relay_tables, engine, database):
