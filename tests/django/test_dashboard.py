@@ -138,3 +138,15 @@ def test_every_link_of_the_overview_works_and_updates_hold_no_thread(visit):
 def test_a_string_as_hidden_types_is_refused_when_the_urls_load():
     with pytest.raises(ConfigurationError, match="must be a list"):
         dashboard_urls(hidden_types="payment.*")
+
+
+@pytest.mark.extended
+def test_the_suggested_commands_are_management_commands(visit, sqlite_engine):
+    add_consumer_dead_letter(sqlite_engine, 1, fields=msgspec.msgpack.encode({"data": b'"zzol-relay status"'}))
+    admin = visit("ann", is_staff=True, is_superuser=True)
+    admin.post("/pauses/pause", PAUSE)
+    state = admin.get("/state.json").text
+    for page in (state, admin.get("/").text, admin.get("/live", Accept="text/event-stream").text):
+        assert "python manage.py zzol resume all" in page
+    assert "zzol-relay " not in state
+    assert "zzol-relay status" in admin.get("/consumer-dead-letters/1").text

@@ -50,6 +50,10 @@ def dashboard(
         # Without a login, restrict the Host header so that other websites can't read pages through DNS rebinding.
         hosts = (*_LOOPBACK, host) if no_auth else None
         app = relay.dashboard(no_auth=no_auth, payloads=not hide_payloads, hidden_types=hide_type or (), hosts=hosts)
+        # Imported here because relay.dashboard() explains a missing extra.
+        from zzol_relay.dashboard.app import reword_commands
+
+        reword_commands(app, options.reword)
         _serve(under_prefix(prefix, app) if prefix else app, host, port, prefix)
     finally:
         relay.stop()

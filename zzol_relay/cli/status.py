@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import shlex
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -18,7 +17,7 @@ from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.cli.context import Json, make_relay, open_relay, options_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import is_terminal, print_json, print_pairs, print_table
-from zzol_relay.operations.diagnosis import Finding, ProcessState, group_by_advice, is_well, process_state
+from zzol_relay.operations.diagnosis import Finding, ProcessState, group_by_advice, is_well, process_state, reworded
 from zzol_relay.operations.formatting import format_duration, format_time
 from zzol_relay.operations.results import Backlog
 
@@ -84,7 +83,7 @@ def status(
     with open_relay(options) as relay:
         found, findings = relay.status(), relay.diagnose()
         revision = current_revision(options.settings.database_url, options.settings)
-    findings = [_reworded(finding, options.reword) for finding in findings]
+    findings = [reworded(finding, options.reword) for finding in findings]
     backlog, instances = found.backlog, found.instances
     critical = any(finding.level == "critical" for finding in findings)
     if json:
@@ -158,12 +157,6 @@ def _counts(backlog: Backlog) -> Iterator[tuple[str, object]]:
             yield "Consumer dead letters", sum(backlog.consumer_dead_letters.values())
     if backlog.consumer_replays:
         yield "Waiting replays", sum(backlog.consumer_replays.values())
-
-
-def _reworded(finding: Finding, reword: Callable[[str], str]) -> Finding:
-    return dataclasses.replace(
-        finding, problem=reword(finding.problem), advice=reword(finding.advice), command=reword(finding.command)
-    )
 
 
 def _lines(findings_group: Sequence[Finding], reword: Callable[[str], str]) -> Iterator[tuple[str, object]]:

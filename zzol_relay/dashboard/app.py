@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from sqlalchemy.exc import SQLAlchemyError
 from starlette.applications import Starlette
@@ -91,7 +91,7 @@ def make_dashboard(
                 text = "The dashboard can't check your session without its database. Enter the password to see why."
                 return site.login_form(request, page_to_return_to(request), text, 503, has_session=True)
             viewer = None
-        return site.render(request, "error.html", viewer, status=status, error=text)
+        return site.render(request, "error.html", viewer, status=status, error=site.reword(text))
 
     def crashed(scope: Scope) -> Response:
         text = "The dashboard hit an unexpected error. See its log for details."
@@ -136,7 +136,14 @@ def make_dashboard(
         exception_handlers=dict.fromkeys((AuthRefusedError, *errors), failed),
     )
     app.state.live = live
+    app.state.site = site
     return app
+
+
+def reword_commands(app: ASGIApp, reword: Callable[[str], str]) -> None:
+    """Make a dashboard pass its advice through ``reword``, so that it suggests a framework's own commands."""
+    assert isinstance(app, Starlette)
+    app.state.site.reword = reword
 
 
 def _hidden_patterns(hidden_types: Collection[str]) -> tuple[str, ...]:

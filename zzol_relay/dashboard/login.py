@@ -19,7 +19,6 @@ from zzol_relay.dashboard.forms import read_form
 from zzol_relay.dashboard.origins import check_csrf, uses_https
 from zzol_relay.dashboard.pages import Site, root
 from zzol_relay.dashboard.searches import SEARCH_COOKIE
-from zzol_relay.operations.diagnosis.report import diagnose
 
 _log = get_logger("zzol_relay.dashboard")
 
@@ -64,7 +63,7 @@ class Login:
         try:
             session = await sessions.begin(request, form.get("name"), role)
         except (SQLAlchemyError, SchemaError) as error:
-            findings = diagnose(await self._site.live.latest(), self._site.settings)
+            findings = self._site.diagnose(await self._site.live.latest())
             cause = mask_url(format_error(error))
             text = f"The password is right, but you can't log in until the dashboard can use its database: {cause}"
             return again(text, 503, findings=[each for each in findings if each.level == "critical"])

@@ -27,7 +27,6 @@ from zzol_relay.operations.diagnosis import group_by_advice, is_well, process_st
 from zzol_relay.operations.diagnosis.disagreements import deployment_settings
 from zzol_relay.operations.diagnosis.facts import Facts
 from zzol_relay.operations.diagnosis.processes import check_write_refusals
-from zzol_relay.operations.diagnosis.report import diagnose
 from zzol_relay.operations.redis.diagnostics import ShardInfo
 from zzol_relay.operations.sample import Sample
 from zzol_relay.operations.sql.statistics import MAX_RETRIES
@@ -71,7 +70,7 @@ class OverviewPages:
     async def state(self, request: Request, viewer: Viewer) -> Response:
         """The findings and the backlog as JSON, for scripts."""
         sample = await self._site.live.latest()
-        findings = diagnose(sample, self._site.settings)
+        findings = self._site.diagnose(sample)
         body = {
             "at": sample.at,
             "ok": not any(finding.level == "critical" for finding in findings),
@@ -132,7 +131,7 @@ class OverviewPages:
 
     def _values(self, sample: Sample) -> dict[str, Any]:
         settings = self._site.settings
-        findings = diagnose(sample, settings)
+        findings = self._site.diagnose(sample)
         return {
             "sample": sample,
             "findings": findings,

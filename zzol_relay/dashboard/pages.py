@@ -30,6 +30,8 @@ from zzol_relay.dashboard.menu import DeadLetterCounts, format_badge
 from zzol_relay.dashboard.origins import check_csrf
 from zzol_relay.dashboard.stored_errors import explain_errors
 from zzol_relay.dashboard.typed_text import visible
+from zzol_relay.operations.diagnosis import Finding, reworded
+from zzol_relay.operations.diagnosis.report import diagnose
 from zzol_relay.operations.filter_words import exact_duration
 from zzol_relay.operations.formatting import (
     format_capped_count,
@@ -41,6 +43,7 @@ from zzol_relay.operations.formatting import (
     format_size,
 )
 from zzol_relay.operations.operator import DashboardTools, Operator
+from zzol_relay.operations.sample import Sample
 from zzol_relay.version import __version__
 
 P = ParamSpec("P")
@@ -69,6 +72,8 @@ class Site:
         self.live = live
         self.jobs = Jobs()
         self.shows_payloads = payloads
+        self.reword: Callable[[str], str] = str
+        """Replaces the ``zzol-relay`` commands in a text. Never apply it to an event's data."""
         self._hidden = hidden_types
         self._limiter: anyio.CapacityLimiter | None = None
         self._templates = Environment(
@@ -95,6 +100,9 @@ class Site:
     @property
     def parts(self) -> DashboardTools:
         return self.operator.parts
+
+    def diagnose(self, sample: Sample) -> list[Finding]:
+        return [reworded(finding, self.reword) for finding in diagnose(sample, self.settings)]
 
     def shows_payload(self, event_type: str | None) -> bool:
         """Return whether viewers may see the data of this event type.
@@ -178,6 +186,7 @@ class Site:
             deployment=deployment_name(self.parts.audit.database, self.settings) if viewer else "",
             can_log_out=self.sessions.access.has_login,
             here=_path(request),
+            reword=self.reword,
             pauses=getattr(request.state, "pauses", ()),
             dead_letters=getattr(request.state, "dead_letters", DeadLetterCounts()),
             **values,

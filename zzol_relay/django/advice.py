@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+import shlex
+from collections.abc import Callable, Mapping
 from typing import Any, TextIO
 
-from zzol_relay.cli.program import app
+from django.db import DEFAULT_DB_ALIAS
+
+from zzol_relay.cli.entry import SECTIONS
+from zzol_relay.django.config import alias_of
 
 NOT_IN_DJANGO = ("serve", "init", "loadtest", "worker")
 """Commands that ``manage.py zzol`` omits, because they don't act on the project's outbox or have an equivalent."""
 
-_GROUPS = {str(group.name) for group in app.registered_groups}
-_NAMES = _GROUPS.union(str(command.name) for command in app.registered_commands).difference(NOT_IN_DJANGO)
+_NAMES = {name for section in SECTIONS.values() for name in section}.difference(NOT_IN_DJANGO)
 _COMMAND = re.compile(
     r"zzol-relay (?:"
     r"(?P<zzol_consumers>worker MODULE:NAME)"
@@ -31,6 +34,15 @@ def with_django_commands(text: str, program: str, options: str) -> str:
 
     text = text.replace("adding MODULE:NAME if", "or 'zzol-relay worker MODULE:NAME' if")
     return _COMMAND.sub(rewrite, text)
+
+
+def project_options(options: Mapping[str, Any]) -> str:
+    """Return those of a management command's ``options`` that a suggested command must repeat."""
+    given = {name: options.get(name) for name in ("settings", "pythonpath", "database")}
+    # "migrate" defaults to the database "default", but our commands default to the first outbox.
+    if not given["database"] and (first := alias_of(None)) != DEFAULT_DB_ALIAS:
+        given["database"] = first
+    return " ".join(f"--{name} {shlex.quote(value)}" for name, value in given.items() if value)
 
 
 class RewritingStream:

@@ -7,6 +7,7 @@ provide. Each process therefore runs a loop on a dedicated thread, and the view 
 from __future__ import annotations
 
 import asyncio
+import functools
 import os
 import threading
 from collections.abc import Callable, Collection
@@ -136,9 +137,17 @@ class _DashboardBridge:
         relay = get_relay(self._using)
         with self._lock:
             if self._cached is None or self._cached[:2] != (os.getpid(), relay):
-                app = relay.dashboard(auth=lambda request: request.scope[_VIEWER], **self._options)
-                self._cached = os.getpid(), relay, app
+                self._cached = os.getpid(), relay, self._new_app(relay)
             return self._cached[2]
+
+    def _new_app(self, relay: Relay) -> ASGIApp:
+        app = relay.dashboard(auth=lambda request: request.scope[_VIEWER], **self._options)
+        from zzol_relay.dashboard.app import reword_commands
+        from zzol_relay.django.advice import project_options, with_django_commands
+
+        options = project_options({"database": self._using})
+        reword_commands(app, functools.partial(with_django_commands, program="python manage.py", options=options))
+        return app
 
 
 async def _call_asgi(app: ASGIApp, scope: Scope, body: bytes) -> HttpResponse:

@@ -14,13 +14,12 @@ from typing import Any
 import msgspec
 import typer
 from django.core.management.base import BaseCommand
-from django.db import DEFAULT_DB_ALIAS
 from sqlalchemy import Engine, event
 
 from zzol_relay.cli.context import Options
 from zzol_relay.cli.failures import exit_on_error
 from zzol_relay.cli.program import app
-from zzol_relay.django.advice import NOT_IN_DJANGO, RewritingStream, with_django_commands
+from zzol_relay.django.advice import NOT_IN_DJANGO, RewritingStream, project_options, with_django_commands
 from zzol_relay.django.config import alias_of, configs
 from zzol_relay.django.databases import engine_of
 
@@ -41,7 +40,7 @@ class Command(BaseCommand):
         program.help = "Operate zzol-relay with the settings of this project."
         program.commands = {name: each for name, each in program.commands.items() if name not in NOT_IN_DJANGO}
         with exit_on_error():
-            reword = functools.partial(with_django_commands, program=_program(), options=_project_options(options))
+            reword = functools.partial(with_django_commands, program=_program(), options=project_options(options))
         _reword_help(program, reword)
         stderr: Any = RewritingStream(sys.stderr, reword)
         with redirect_stderr(stderr), exit_on_error():
@@ -71,14 +70,6 @@ def _program() -> str:
     if os.path.basename(script) == "__main__.py":
         return "python -m django"
     return f"python {shlex.quote(script)}" if script.endswith(".py") else shlex.quote(script)
-
-
-def _project_options(options: dict[str, Any]) -> str:
-    given = {name: options.get(name) for name in ("settings", "pythonpath", "database")}
-    # "migrate" defaults to the database "default", but our commands default to the first outbox.
-    if not given["database"] and (first := alias_of(None)) != DEFAULT_DB_ALIAS:
-        given["database"] = first
-    return " ".join(f"--{name} {shlex.quote(value)}" for name, value in given.items() if value)
 
 
 def _reword_help(command: Any, reword: Callable[[str], str]) -> None:
