@@ -166,6 +166,33 @@ def test_tasks_leave_connections_for_requests_and_wait_only_if_they_need_one(db,
     wait_until(lambda: len(ended) == 8)
 
 
+@pytest.mark.extended
+def test_a_call_waits_beyond_pool_timeout_and_gets_the_slot_of_one_that_fails(db, relay, create_app, redis_client):
+    connected, gate = [], threading.Event()
+
+    @relay.task("mail", stream="orders", concurrency=2, max_attempts=1)
+    def call(event):
+        connected.append(db.session.scalar(text("SELECT 1")))
+        if len(connected) == 1:
+            gate.wait(MAX_WAIT)
+            raise RuntimeError("the session is left open")
+
+    for channel in "AB":
+        add_numbers(redis_client, channel, [1])
+    pool = {"pool_size": 2, "max_overflow": 0, "pool_timeout": 0}
+    with create_app(SQLALCHEMY_ENGINE_OPTIONS=pool).app_context():
+        relay.start()
+        try:
+            wait_until(lambda: connected and process_of(relay.current).pool_share._waiting)
+            assert connected == [1]
+        finally:
+            gate.set()
+        wait_until(lambda: len(connected) == 2 and relay.current.consumer_dead_letters.count())
+        (letter,) = relay.current.consumer_dead_letters.list()
+    assert "RuntimeError" in letter.last_error
+
+
+@pytest.mark.extended
 def test_a_handler_gets_its_declared_model(db, relay, create_app):
     class Paid(BaseModel):
         cents: int
