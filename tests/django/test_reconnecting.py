@@ -1,9 +1,10 @@
 """A task survives the ``wait_timeout`` of its connection, unless it would lose a transaction or a lock unnoticed."""
 
+import types
 from contextlib import nullcontext
 
 import pytest
-from django.db import Error, connection, transaction
+from django.db import Error, connection, connections, transaction
 
 from tests.django.consumer_setup import OUTBOX, _quick, names  # noqa: F401 - a fixture
 from tests.django.project.shop.models import Order
@@ -70,3 +71,35 @@ def test_a_loop_over_an_iterator_ends_after_its_connection_was_replaced(call, ti
             order.name = "new"
             order.save()
     assert names(engine) == ["new"]
+
+
+def test_a_procedures_lost_session_is_an_error(call, time_out, engine):
+    execute(engine, "CREATE PROCEDURE take_lock() DO GET_LOCK('export', 0)")
+    with pytest.raises(Error), call():
+        connection.cursor().callproc("take_lock")
+        time_out()
+        Order.objects.create(name="unprotected")
+    assert names(engine) == []
+
+
+def test_a_slow_statement_is_not_a_pause(call, monkeypatch):
+    clock = types.SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr("zzol_relay.django.reconnecting.time", clock)
+    monkeypatch.setattr("zzol_relay.django.reconnecting._MIN_PAUSE_SECONDS", 0.5)
+
+    def take_a_second(run, *arguments):
+        clock.now += 1
+        return run(*arguments)
+
+    Order.objects.create(name="old")
+    with call(), connection.execute_wrapper(take_a_second), connection.cursor() as cursor:
+        cursor.execute("DELETE FROM shop_order")
+        cursor.execute("SELECT ROW_COUNT()")
+        assert cursor.fetchone() == (1,)
+
+
+def test_an_unused_database_needs_no_driver(call, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setitem(connections.settings, "legacy", {"ENGINE": "a_driver_that_only_reports_have"})
+        with call():
+            assert Order.objects.count() == 0

@@ -10,12 +10,14 @@ state such as a ``GET_LOCK()``.
 
 from __future__ import annotations
 
+import functools
 import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
+from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 
 from zzol_relay.base.database.connections.application.statement_effects import may_leave_session_state
@@ -28,7 +30,12 @@ _MIN_PAUSE_SECONDS = 0.5
 def reconnecting_after_pauses() -> Iterator[None]:
     """Watch this thread's MySQL connections during the block."""
     with ExitStack() as stack:
-        for wrapper in connections.all():
+        for alias in connections:
+            try:
+                wrapper = connections[alias]
+            except ImproperlyConfigured:
+                # A worker needn't have the driver of a database that it never uses.
+                continue
             if wrapper.vendor == "mysql":
                 stack.enter_context(_Reconnector(wrapper).installed())
         yield
@@ -39,14 +46,19 @@ class _Reconnector:
         self._wrapper = wrapper
         self._connect: Callable[[], None] = wrapper.connect
         self._check_health: Callable[[], None] = wrapper.close_if_health_check_failed
+        self._create_cursor: Callable[..., Any] = wrapper.create_cursor
         self._used_at = -math.inf
         self._has_state = False
         self._lost: list[Any] = []
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        # Django runs its health check before it creates a cursor or begins a transaction.
-        overrides = {"connect": self._connect_afresh, "close_if_health_check_failed": self._before_use}
+        overrides = {
+            "connect": self._connect_afresh,
+            # Django runs its health check before it creates a cursor or begins a transaction.
+            "close_if_health_check_failed": self._before_use,
+            "create_cursor": self._create_watched_cursor,
+        }
         attributes = vars(self._wrapper)
         previous = {name: attributes[name] for name in overrides if name in attributes}
         attributes.update(overrides)
@@ -73,6 +85,16 @@ class _Reconnector:
         self._close_if_lost()
         self._check_health()
 
+    def _create_watched_cursor(self, *arguments: Any, **keywords: Any) -> Any:
+        # Django doesn't pass callproc() to the execute wrappers.
+        cursor = self._create_cursor(*arguments, **keywords)
+        cursor.callproc = functools.partial(self._call_procedure, cursor.callproc)
+        return cursor
+
+    def _call_procedure(self, callproc: Callable[..., Any], *arguments: Any) -> Any:
+        self._has_state = True
+        return callproc(*arguments)
+
     def _execute(self, execute: Callable[..., Any], sql: Any, parameters: Any, many: bool, context: Any) -> Any:
         self._close_if_lost()
         cursor = context["cursor"]
@@ -80,7 +102,11 @@ class _Reconnector:
             # The task has kept its cursor during the pause.
             cursor.cursor = self._wrapper.cursor().cursor
         self._has_state = self._has_state or may_leave_session_state(sql)
-        return execute(sql, parameters, many, context)
+        try:
+            return execute(sql, parameters, many, context)
+        finally:
+            # A slow statement is no pause, and a ping after it would reset ROW_COUNT().
+            self._used_at = time.monotonic()
 
     def _close_if_lost(self) -> None:
         wrapper = self._wrapper
