@@ -1,6 +1,7 @@
 """A web process announces the project's consumers without running them."""
 
 import sys
+from importlib import import_module
 
 import pytest
 from django.db import transaction
@@ -9,8 +10,9 @@ from tests.django.project import shop
 from tests.support.consumers import FAST, group_info, wait_until_reading
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.waiting import wait_until
+from zzol_relay import ConfigurationError
 from zzol_relay.consumers.announcer import declaration_of
-from zzol_relay.django import discovery, get_relay, record
+from zzol_relay.django import consumer, discovery, get_relay, record
 from zzol_relay.django.consumers import declared
 
 pytestmark = ON_ONE_DATABASE
@@ -57,3 +59,18 @@ def test_a_failed_import_is_only_logged(consumers_py, redis_client, caplog):
     wait_until(lambda: redis_client.xlen("zzol:{orders:0}"))
     wait_until(lambda: get_relay().health().ready)
     assert caplog.text.count("could not import an app's consumers.py") == 1
+
+
+def test_the_application_can_import_a_module_that_has_failed_for_the_relay(consumers_py):
+    """This cycle works only if the views are imported first, as they are by the URLconf."""
+    views = f"{shop.__name__}.price_views"
+    consumers_py.with_name("price_views.py").write_text(f"PRICE = 1\nfrom {MODULE} import PRICES")
+    consumers_py.write_text(f"{CONSUMERS}\nfrom {views} import PRICE\nPRICES = [PRICE]")
+    with transaction.atomic():
+        record("orders:A", "bonus", 1)
+    try:
+        assert import_module(views).PRICES == [1]
+    finally:
+        sys.modules.pop(views, None)
+    with pytest.raises(ConfigurationError, match="declared twice"):
+        consumer("billing", stream="orders")(lambda event: None)

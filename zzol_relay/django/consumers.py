@@ -36,6 +36,8 @@ _TASK_OPTIONS = inspect.signature(Relay.task).parameters.keys() - {"self", "sess
 
 declared: dict[str, tuple[str, Consumer]] = {}
 """Maps each consumer's name to its database alias and definition."""
+redeclarable: set[str] = set()
+"""The names that a failed import has left in ``declared``. Python runs that module again when it's next imported."""
 
 
 def consumer(
@@ -204,8 +206,9 @@ def _source(where: str, name: str, stream: str, using: str | None) -> tuple[str,
             f'{where}: in {SETTING}, write "streams": {{"{stream}": {{"groups": True}}}};'
             " otherwise entries can be trimmed before the consumer has read them"
         )
-    if name in declared:
+    if name in declared and name not in redeclarable:
         raise ConfigurationError(f"{where} is declared twice")
+    redeclarable.discard(name)
     return alias, streams[stream]
 
 

@@ -31,8 +31,13 @@ def discover_consumers(alias: str) -> list[Consumer]:
 
 @functools.cache
 def _import_consumers(app: str) -> None:
+    from zzol_relay.django.consumers import declared, redeclarable
+
+    earlier = set(declared)
     try:
         if module_has_submodule(import_module(app), "consumers"):
             import_module(f"{app}.consumers")
     except Exception:
+        # The application's own import may still succeed, for example if it enters a cycle of imports elsewhere.
+        redeclarable.update(set(declared) - earlier)
         _log.exception("could not import an app's consumers.py, so its consumers aren't announced", extra={"app": app})
