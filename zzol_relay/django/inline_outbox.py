@@ -39,8 +39,8 @@ _decided: WeakKeyDictionary[Clock, dict[tuple[str, uuid.UUID | None], tuple[str,
 def _remember_direct_event(alias: str, event: Event) -> None:
     if in_tests() and configs()[alias].streams[event.stream].groups:
         relay = get_relay(alias)
-        is_binary = isinstance(event.data, bytes)
-        data = JsonText(stored_form(event.data)[0]) if is_binary else event.data
+        binary = bytes(event.data) if isinstance(event.data, bytes | bytearray | memoryview) else None
+        data = event.data if binary is None else JsonText(stored_form(binary)[0])
         storable = dataclasses.replace(event, data=data, latest=None, sender=None, tags=None)
         row = process_of(relay).outbox.recorder.dry_run(storable)
         assert row.data is not None
@@ -48,7 +48,7 @@ def _remember_direct_event(alias: str, event: Event) -> None:
             _inbound(row.event, row.data, "0-0"),
             sender=event.sender,
             tags=event.tags,
-            data_bytes=event.data if is_binary else row.data,
+            data_bytes=row.data if binary is None else binary,
         )
         _direct_events.setdefault(clock_of(relay), []).append(inbound)
 
