@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from sqlalchemy import text
 
-from tests.support.hub import key
+from tests.support.hub import NEIGHBOUR, add, key
 from tests.support.outbox import execute
 from tests.support.streams import statuses
 from tests.support.waiting import until, wait_until
@@ -200,6 +200,26 @@ async def test_a_snapshot_that_names_an_earlier_entry_is_followed_by_the_repaire
     await backend.repair()
     peer = await (await serve(snapshot=lambda member: Snapshot([1, 2], second))).peer("A")
     await peer.has("wakes the readers", 3)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_occupied", [False, True])
+async def test_trimmed_repairs_refuse_only_a_snapshot_that_lacks_their_events(is_occupied, backend, serve):
+    await backend.record(1, 2)
+    first, second = [entry_id for entry_id, _ in backend.redis.xrange(key("A"))]
+    backend.redis.flushall()
+    await backend.relay.publish(f"room:{NEIGHBOUR}", "t", "wakes the readers")
+    await backend.repair()
+    assert backend.redis.xlen(key("A")) == 3
+    server = await serve(snapshot=lambda member: Snapshot("state", member.data or second))
+    if is_occupied:
+        await server.peer("A")
+    add(backend.redis, NEIGHBOUR, "another room's")
+    backend.redis.xtrim(key("A"), maxlen=1, approximate=False)
+    if is_occupied:
+        server.hub._rooms.get("room:A").buffer.drop_trimmed(lambda entry_id: True)
+    assert (await (await server.peer()).subscribe(data=first)).get("temporary")
+    assert (await (await server.peer()).subscribe(data=second)).get("data") == "state"
 
 
 @pytest.mark.extended

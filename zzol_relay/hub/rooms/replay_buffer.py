@@ -33,7 +33,7 @@ class ReplayBuffer:
         self.evictions = 0
         """How many publications were evicted because of ``replay_total_bytes``."""
         self.last_trimmed: Publication | None = None
-        """The last publication that ``drop_trimmed`` has dropped, without its data."""
+        """The newest event that ``drop_trimmed`` has dropped, without data. A repaired one has its original ID."""
         self.data_bytes = 0
         self._limits = limits
         self._total = total
@@ -75,9 +75,11 @@ class ReplayBuffer:
         """Drop the oldest publications for as long as ``is_trimmed`` is true of their entry IDs."""
         while self.publications and is_trimmed(self.publications[0].entry_id):
             oldest = self.publications[0]
-            self.last_trimmed = Publication(
-                b"", oldest.id, sequence=oldest.sequence, numbered_direct=oldest.numbered_direct
-            )
+            first_id = oldest.former or oldest.id
+            if self.last_trimmed is None or entry_order(first_id) > entry_order(self.last_trimmed.id):
+                self.last_trimmed = Publication(
+                    b"", first_id, sequence=oldest.sequence, numbered_direct=oldest.numbered_direct
+                )
             self._drop_oldest()
 
     def _grow(self, added: Sequence[Publication]) -> None:

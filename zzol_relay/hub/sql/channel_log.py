@@ -221,7 +221,7 @@ class ChannelLog:
         after the sequence number were deleted. Dead letters don't count, because they have no entry.
         """
         last = self._last_sequences(connection, [channel for channel, _, _ in requested])
-        with_entry = [(channel, _published_until(entry_id)) for channel, _, entry_id in requested if entry_id]
+        with_entry = [(channel, _included_until(entry_id)) for channel, _, entry_id in requested if entry_id]
         included = iter(self._newest(connection, with_entry))
         parts = []
         for channel, sequence, entry_id in requested:
@@ -314,11 +314,21 @@ def _fitting(requested: Range, rows: Sequence[Sequence[Any]]) -> Sequence[Sequen
 
 
 def _published_until(entry_id: str) -> str:
-    """Return an SQL condition that matches rows published at or before an entry ID.
+    """Return an SQL condition that matches rows published at or before an entry ID."""
+    return f"status = 'PUBLISHED' AND {_is_at_most('stream_entry_id', entry_id)}"
+
+
+def _included_until(entry_id: str) -> str:
+    """Like ``_published_until``, but also match a repaired row by the entry that Redis last lost."""
+    return f"({_published_until(entry_id)} OR {_is_at_most('former_entry_ids', entry_id)})"
+
+
+def _is_at_most(column: str, entry_id: str) -> str:
+    """Return an SQL condition that compares the entry ID at the start of a column.
 
     The millisecond parts can be compared as strings, because they all have the same number of digits.
     """
     ms, number = entry_order(entry_id)
     prefix = f"{ms:013d}-"
-    same_ms = f"stream_entry_id < '{ms + 1:013d}-' AND SUBSTR(stream_entry_id, {len(prefix) + 1}) + 0 <= {number:d}"
-    return f"status = 'PUBLISHED' AND (stream_entry_id < '{prefix}' OR ({same_ms}))"
+    same_ms = f"{column} < '{ms + 1:013d}-' AND SUBSTR({column}, {len(prefix) + 1}) + 0 <= {number:d}"
+    return f"({column} < '{prefix}' OR ({same_ms}))"
