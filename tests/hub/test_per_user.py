@@ -324,6 +324,16 @@ async def test_an_rpc_reply_is_filtered_only_if_it_has_the_private_object(serve)
         assert await ann.ask("rpc", method="echo", data=other) == {"data": other}
 
 
+async def test_an_anonymous_connection_gets_the_rpc_share_of_its_subscription_tokens_user(serve):
+    server = await serve(rules=RULES, rpc=lambda client, method, data: data, anonymous=True)
+    peer = await server.open()
+    await peer.ask("connect")
+    # A client that acts as two users gets neither share, because the reply belongs to no channel.
+    for channel, user, view in (("room:A", "ann", FOR_ANN), ("room:B", "bob", FOR_OTHERS)):
+        assert "epoch" in await peer.ask("subscribe", channel=channel, token=TOKENS.issue(user, channel=channel))
+        assert await peer.ask("rpc", method="echo", data=DEALT) == {"data": view}
+
+
 @pytest.mark.extended
 @pytest.mark.regular
 async def test_a_backends_rpc_reply_is_filtered_with_the_fields_of_all_streams(serve):

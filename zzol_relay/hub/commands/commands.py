@@ -234,7 +234,7 @@ class Commands:
             result = await result_of(self._callbacks.rpc, client, request.method, data)
             reply = {"data": publication_of(result, self._rules.binary).data_for(client.codec.binary)}
         if reply and (fields := self._rules.private_fields()):
-            reply = {"data": msgspec.Raw(per_user.view_of_reply(bytes(reply["data"]), fields, client.user))}
+            reply = {"data": msgspec.Raw(per_user.view_of_reply(bytes(reply["data"]), fields, _only_user(client)))}
         send_reply(reply)
 
     def send(self, client: Client, request: Request) -> None:
@@ -352,6 +352,14 @@ class Commands:
             raise RefusedError("permission denied")
         self._membership.check_not_barred(member)
         return member
+
+
+def _only_user(client: Client) -> str:
+    """Return the connection's user, or else the one that its subscription tokens name. Return '' if they differ."""
+    if client.user:
+        return client.user
+    users = {member.user for member in client.members.values() if member.user}
+    return users.pop() if len(users) == 1 else ""
 
 
 def _expiry(grant: Grant | None) -> Reply:
