@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.support.directives import Backend, player
+from tests.support.hub import serving
 from tests.support.waiting import until
 from zzol_relay.hub import Rules, stalls
 from zzol_relay.hub.redis import member_table
@@ -49,6 +50,60 @@ async def test_users_that_were_removed_during_a_stall_get_no_later_event(backend
         assert "unsubscribe" in await peer.push()
         await until(lambda peer=peer: peer.data)
     assert [a.got, b.got, c.got, d.got] == [{}, {}, {"log:A": ["after"]}, {"room:A": ["after"]}]
+
+
+@pytest.mark.regular
+async def test_a_user_that_was_removed_during_a_stall_does_not_learn_who_has_joined(backend):
+    served = await backend.serve(kick_wait=30, rules={"room": Rules(presence=True, joins="always")})
+    commands = ("presence", "presence_stats")
+    askers = [await player(served, "eve", channels=["room:A"]) for _ in commands]
+    eve, stays = [await player(served, user, channels=["room:A"]) for user in ("eve", "ann")]
+
+    def saw_bob(peer):
+        return any(each["join"]["info"]["user"] == "bob" for each in peer.pushes if "join" in each)
+
+    async def on_another_server():
+        async with serving(backend.relay, kick_wait=30, presence=True) as other:
+            # Let the stalled hub's pending read end, so that its next one returns the removal together with the join.
+            await asyncio.sleep(0.3)
+            await other.hub.unsubscribe("room:A", "eve")
+            watcher = await other.peer(user="cat")
+            await watcher.subscribe(join_leave=True)
+            await other.peer("A", user="bob")
+            await until(lambda: saw_bob(watcher))
+
+    replies = [
+        asyncio.create_task(peer.ask(each, channel="room:A")) for peer, each in zip(askers, commands, strict=True)
+    ]
+    # Send the commands, but don't let the hub read them yet.
+    await asyncio.sleep(0)
+    with ThreadPoolExecutor() as thread:
+        thread.submit(asyncio.run, on_another_server()).result()
+    await until(lambda: saw_bob(stays) and any("unsubscribe" in each for each in eve.pushes))
+    assert ([(await each).get("code") for each in replies], saw_bob(eve)) == ([103, 103], False)
+
+
+async def test_a_client_that_was_connecting_during_the_stall_gets_no_later_event(backend):
+    async def on_another_server():
+        caller = backend.relay.hub("room", "log", tokens=None)
+        await caller.block("eve", "room:A")
+        caller._registry.close()
+        backend.record("room:A", "after")
+
+    async def stall_after_the_first_channel(member):
+        if member.user == "eve" and member.channel == "log:A" and not stays.data:
+            await until(lambda: member.client.members)
+            with ThreadPoolExecutor() as thread:
+                thread.submit(asyncio.run, on_another_server()).result()
+            await stays.has("after")
+        return True
+
+    served = await backend.serve(kick_wait=30, subscribe=stall_after_the_first_channel)
+    stays = await player(served, channels=["room:A"])
+    eve = await player(served, "eve", channels=CHANNELS)
+    await until(lambda: eve.pushes or "closed" in eve.reply)
+    assert (eve.reply.get("closed"), eve.data) == (3010, [])
+    assert list((await player(served, "eve", channels=CHANNELS)).subs) == ["log:A"]
 
 
 async def test_a_call_waits_for_its_own_hub_although_that_looks_dead(backend, redis_client, monkeypatch):

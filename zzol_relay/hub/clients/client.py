@@ -411,7 +411,7 @@ def send_backlog(client: Client) -> None:
 
 
 def drop_held_events(client: Client, channel_name: str | None = None) -> None:
-    """After a stall, drop the publications that are being held for one of the client's channels, or for all.
+    """After a stall, drop the events that are being held for one of the client's channels, or for all.
 
     This is a function rather than a method to keep it out of the public API.
     """

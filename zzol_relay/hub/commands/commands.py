@@ -246,11 +246,13 @@ class Commands:
     async def presence(self, client: Client, request: Request, send_reply: SendReply) -> None:
         roster = await self._roster(client, request)
         await client.wait_for_turn(request.channel, len(roster.result(client.codec)))
+        await self._check_still_allowed(client, request, "presence")
         send_reply(roster.result(client.codec))
 
     async def presence_stats(self, client: Client, request: Request, send_reply: SendReply) -> None:
         roster = await self._roster(client, request)
         await self._rooms.scheduler.take(request.channel)
+        await self._check_still_allowed(client, request, "presence")
         send_reply(roster.stats())
 
     async def history(self, client: Client, request: Request, send_reply: SendReply) -> None:
@@ -273,10 +275,13 @@ class Commands:
                 room.history, protobuf=client.codec.binary, user=member.user, start_offset=start_offset
             )
             reply = await read(request.limit, since, request.reverse, client.wait_for_turn)
-            await self._rooms.scheduler.stall.wait()
-            # The user may have been unsubscribed or blocked meanwhile.
-            self._membership.check_not_barred(self._member(client, request, "history"))
+            await self._check_still_allowed(client, request, "history")
             send_reply(reply)
+
+    async def _check_still_allowed(self, client: Client, request: Request, command: str) -> None:
+        """Raise ``RefusedError`` if the user was unsubscribed or blocked while the command ran, or during a stall."""
+        await self._rooms.scheduler.stall.wait()
+        self._membership.check_not_barred(self._member(client, request, command))
 
     async def _roster(self, client: Client, request: Request) -> Roster:
         if not self._rules.of(self._rules.channel(request.channel)).presence:

@@ -411,7 +411,10 @@ class Directives:
     async def execute_pending(self) -> None:
         """After a stall, wait until the directives that are in Redis have removed their clients."""
         await self._registry.wait_for_directives()
-        # A client that is joining waits for the end of the stall, and has no events yet.
+        for client in tuple(self._subscriptions.connecting):
+            # Its removal waits for its connect reply, which would come with the later events.
+            if any(queue.removal for queue in self._queues.get(client, {}).values()):
+                client.close(CloseCode.INSUFFICIENT_STATE, "insufficient state")
         while removals := [
             queue.removal
             for client, queues in self._queues.items()

@@ -246,6 +246,7 @@ def _notify_members(room: Room, changes: Sequence[PresenceChange], moments: Sequ
         if group not in framed:
             timed = zip(encoded[member.wire_format], moments, strict=True)
             framed[group] = Frames([message for message, at in timed if at >= member.joined_at], codec.binary)
+            framed[group].channel = member.channel_name
         recipients.append((member.client, framed[group]))
     if recipients:
         write = room.writer(len(recipients), max(len(frames.wire) for frames in framed.values()))

@@ -35,7 +35,7 @@ class Frames:
         self.messages = messages
         self.binary = binary
         self.kinds = kinds
-        # If the messages are publications, their channel as the client names it.
+        # If the messages are publications, joins or leaves, their channel as the client names it.
         self.channel = ""
         self.wire = b"".join([_header(len(message), binary) + message for message in messages])
 
