@@ -36,6 +36,8 @@ async def rpc(client, method, data):
 def subscribe(member):
     if member.channel in full:
         raise RefusedError("the room is full", 429, temporary=True)
+    if isinstance(member.data, dict) and "end_with" in member.data:
+        asyncio.get_running_loop().call_later(0.05, lambda: member.unsubscribe(code=int(member.data["end_with"])))
     return True
 
 

@@ -218,3 +218,28 @@ def test_opening_from_the_closed_handler_backs_off(game, start, port, scheme):
     times = game.run(code, url=f"{scheme}://127.0.0.1:{port}/")
     for attempt, (earlier, later) in enumerate(itertools.pairwise(times)):
         assert later - earlier >= 190 * 2**attempt
+
+
+@pytest.mark.parametrize("unsubscribe_code", [None, 2000, 2500], ids=["refused", "kicked", "interrupted"])
+def test_a_subscription_that_keeps_ending_backs_off(game, start, port, unsubscribe_code):
+    start()
+    game.connect(port)
+    code = """
+        var times = []
+        var room = relay.subscribe(channel)
+        while times.size() < 4:
+            room.subscribe_data = data
+            if interrupts:
+                await room.resubscribing
+            else:
+                await room.unsubscribed
+                room = relay.subscribe(channel)
+            times.append(Time.get_ticks_msec())
+        room.unsubscribe()
+        return times
+    """
+    channel = "chat:A" if unsubscribe_code else "user:#bob"
+    data = {"end_with": unsubscribe_code}
+    times = game.run(code, channel=channel, data=data, interrupts=unsubscribe_code == 2500)
+    for attempt, (earlier, later) in enumerate(itertools.pairwise(times)):
+        assert later - earlier >= 190 * 2**attempt

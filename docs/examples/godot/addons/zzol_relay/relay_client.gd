@@ -40,9 +40,7 @@ const _Deadline = preload("internal/deadline.gd")
 const _Socket = preload("internal/socket.gd")
 const _CLOSE_TOO_BIG = 1009
 const _CLOSE_STALE = 3502
-const _MAX_UNCLAIMED_POSITIONS = 128
-# A shorter connection doesn't reset the backoff, in case the hub accepts and then closes at once.
-const _STABLE_SECONDS = 8.0
+const _MAX_REMEMBERED_CHANNELS = 128
 
 ## The hub's address, which starts with [code]ws://[/code] or [code]wss://[/code].
 @export var url := ""
@@ -74,10 +72,11 @@ var _ping_seconds := 0.0
 var _attempts := _Attempts.new()
 var _commands := _Commands.new()
 var _silence := _Deadline.new()
-var _stable := _Deadline.new()
 var _subscriptions: Dictionary[String, RelaySubscription] = {}
 # The positions of channels that have no subscription yet, oldest first.
 var _unclaimed: Dictionary[String, Dictionary] = {}
+# The backoff of channels whose subscription the hub has ended, oldest first.
+var _backoffs: Dictionary[String, _Attempts] = {}
 
 
 func _init() -> void:
@@ -148,6 +147,7 @@ func reset() -> void:
 ## properties and connect to its signals right after this call.
 ## [br][br]This ends the game's earlier subscription to the channel, so that a new scene receives a
 ## new snapshot. If the server has subscribed the client, it returns that subscription instead.
+## If the hub has just ended a subscription to the channel, the new one waits for the backoff.
 func subscribe(channel: String) -> RelaySubscription:
 	var earlier := get_subscription(channel)
 	if earlier != null and not earlier.server_side:
@@ -155,7 +155,6 @@ func subscribe(channel: String) -> RelaySubscription:
 	var subscription := get_subscription(channel)
 	if subscription == null:
 		subscription = _add_subscription(channel)
-		subscription._attempts.start_now()
 	subscription._is_wanted_by_game = true
 	return subscription
 
@@ -191,7 +190,7 @@ func save_positions() -> Dictionary:
 ## [method save_positions]. Call it before [method subscribe] and [method open].
 func restore_positions(positions: Dictionary) -> void:
 	for channel: String in positions:
-		_keep_unclaimed(channel, RelaySubscription._checked_position(positions[channel]))
+		_remember(_unclaimed, channel, RelaySubscription._checked_position(positions[channel]))
 
 
 func _request(command: String, fields: Dictionary, subscription: RelaySubscription) -> RelayReply:
@@ -313,8 +312,7 @@ func _on_connect_reply(reply: RelayReply, requested: Dictionary) -> void:
 	state = State.CONNECTED
 	client_id = reply._result.client
 	_ping_seconds = reply._result.get("ping", INF)
-	_stable.start(_STABLE_SECONDS)
-	_attempts.refresh_in_time(reply._result)
+	_attempts.on_started(reply._result)
 	_commands.resume(socket)
 	for subscription: RelaySubscription in _subscriptions.values():
 		if not subscription.server_side:
@@ -351,7 +349,12 @@ func _on_refresh_reply(reply: RelayReply) -> void:
 
 
 func _add_subscription(channel: String) -> RelaySubscription:
-	var subscription := RelaySubscription.new(self, channel)
+	var attempts: _Attempts = _backoffs.get(channel)
+	_backoffs.erase(channel)
+	if attempts == null:
+		attempts = _Attempts.new()
+		attempts.start_now()
+	var subscription := RelaySubscription.new(self, channel, attempts)
 	subscription.position = _unclaimed.get(channel, {})
 	_unclaimed.erase(channel)
 	_subscriptions[channel] = subscription
@@ -377,14 +380,14 @@ func _drop_server_subscription(channel: String) -> void:
 	# A snapshot that is too large for the connect reply arrives later. The connection may end
 	# before then, and the hub only renews its backend's subscriptions if the client names them.
 	if not subscription._is_wanted_by_game:
-		_keep_unclaimed(channel, {})
+		_remember(_unclaimed, channel, {})
 	subscription._retry(0, "the server didn't renew the subscription")
 
 
-func _keep_unclaimed(channel: String, position: Dictionary) -> void:
-	_unclaimed[channel] = position
-	if _unclaimed.size() > _MAX_UNCLAIMED_POSITIONS:
-		_unclaimed.erase(_unclaimed.keys()[0])
+func _remember(channels: Dictionary, channel: String, value: Variant) -> void:
+	channels[channel] = value
+	if channels.size() > _MAX_REMEMBERED_CHANNELS:
+		channels.erase(channels.keys()[0])
 
 
 func _leave(channel: String) -> void:
@@ -431,10 +434,7 @@ func _disconnect(new_state: State) -> Array[_Command]:
 	if _socket != null:
 		_socket.peer.close()
 		_socket = null
-	if _stable.has_passed():
-		_attempts.reset_backoff()
-	_stable.stop()
-	_attempts.cancel()
+	_attempts.on_stopped()
 	for subscription: RelaySubscription in _subscriptions.values():
 		subscription._stop()
 	return _commands.suspend()

@@ -59,7 +59,7 @@ var join_leave := false
 
 var _client: RelayClient
 var _position := {}
-var _attempts := _Attempts.new()
+var _attempts: _Attempts
 var _is_wanted_by_game := false
 var _is_requested := false
 var _has_ended := false
@@ -86,8 +86,9 @@ static func _recovery_fields(from: Dictionary) -> Dictionary:
 	return {} if from.is_empty() else from.merged({"recover": true})
 
 
-func _init(client: RelayClient, channel_name: String) -> void:
+func _init(client: RelayClient, channel_name: String, attempts: _Attempts) -> void:
 	_client = client
+	_attempts = attempts
 	channel = channel_name
 	_attempts.token_fetched.connect(_on_token_fetched)
 	_attempts.token_failed.connect(_on_token_failed)
@@ -186,8 +187,7 @@ func _start(result: Dictionary) -> void:
 	var generation := _generation
 	position = {"offset": result.get("offset", 0), "epoch": result.get("epoch", "")}
 	active = true
-	_attempts.reset_backoff()
-	_attempts.refresh_in_time(result)
+	_attempts.on_started(result)
 	subscribed.emit(result.get("recovered", false), result.get("data"))
 	for publication: Dictionary in result.get("publications", []):
 		# A handler may have unsubscribed or closed the client.
@@ -208,7 +208,7 @@ func _stop() -> void:
 	_generation += 1
 	active = false
 	_is_requested = false
-	_attempts.cancel()
+	_attempts.on_stopped()
 
 
 # Only the server can renew a subscription that the game never asked for.
@@ -226,4 +226,10 @@ func _end(code: int, reason: String) -> void:
 	_stop()
 	_has_ended = true
 	_client._subscriptions.erase(channel)
+	if code != 0:
+		# The game may subscribe again at once, so hand the backoff on to that subscription.
+		_attempts.token_fetched.disconnect(_on_token_fetched)
+		_attempts.token_failed.disconnect(_on_token_failed)
+		_attempts.retry_later()
+		_client._remember(_client._backoffs, channel, _attempts)
 	unsubscribed.emit(code, reason)

@@ -9,9 +9,12 @@ const Deadline = preload("deadline.gd")
 const FIRST_BACKOFF_SECONDS = 0.4
 const MAX_BACKOFF_SECONDS = 8.0
 const REFRESH_MARGIN_SECONDS = 60.0
+# A shorter success doesn't reset the backoff, in case the hub accepts and then closes at once.
+const STABLE_SECONDS = 8.0
 
 var _next := Deadline.new()
 var _fetch_deadline := Deadline.new()
+var _stable := Deadline.new()
 # Identifies the current fetch, so that the result of an abandoned one is ignored.
 var _fetch_number := 0
 var _backoff_seconds := FIRST_BACKOFF_SECONDS
@@ -33,6 +36,19 @@ func retry_later() -> void:
 func refresh_in_time(result: Dictionary) -> void:
 	var ttl: float = result.get("ttl", INF)
 	_schedule(maxf(ttl / 2.0, ttl - REFRESH_MARGIN_SECONDS))
+
+
+# Call this when the hub accepts the connection or the subscription.
+func on_started(result: Dictionary) -> void:
+	_stable.start(STABLE_SECONDS)
+	refresh_in_time(result)
+
+
+func on_stopped() -> void:
+	if _stable.has_passed():
+		reset_backoff()
+	_stable.stop()
+	cancel()
 
 
 func cancel() -> void:
