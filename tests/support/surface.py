@@ -298,7 +298,7 @@ def _django() -> Iterator[str]:
 
     from zzol_relay.cli import program
     from zzol_relay.django import config, management
-    from zzol_relay.django.advice import NOT_IN_DJANGO
+    from zzol_relay.django.advice import DJANGO_COMMANDS
 
     yield from (f"setting ZZOL_RELAY {key}" for key in config._OWN_KEYS)
     of_django = {action.dest for action in BaseCommand().create_parser("", "")._actions}
@@ -313,7 +313,7 @@ def _django() -> Iterator[str]:
         for action in actions:
             yield from (f"command manage.py {name} {flag}" for flag in action.option_strings or ["<1>"])
     commands = typer.main.get_command(program.app).commands
-    yield from (f"command manage.py zzol <1>={name}" for name in commands if name not in NOT_IN_DJANGO)
+    yield from (f"command manage.py zzol <1>={name}" for name in commands if name in DJANGO_COMMANDS)
 
 
 if __name__ == "__main__":

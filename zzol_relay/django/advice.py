@@ -12,16 +12,16 @@ from django.db import DEFAULT_DB_ALIAS
 from zzol_relay.cli.entry import SECTIONS
 from zzol_relay.django.config import alias_of
 
-NOT_IN_DJANGO = ("serve", "init", "loadtest", "worker")
+_NOT_HERE = ("serve", "init", "loadtest", "worker")
 """Commands that ``manage.py zzol`` omits, because they don't act on the project's outbox or have an equivalent."""
 
-_NAMES = {name for section in SECTIONS.values() for name in section}.difference(NOT_IN_DJANGO)
+DJANGO_COMMANDS = {name for section in SECTIONS.values() for name in section}.difference(_NOT_HERE)
 _COMMAND = re.compile(
     r"zzol-relay (?:"
     r"(?P<zzol_consumers>worker MODULE:NAME)"
     r"|(?P<zzol_worker>worker\b)"
     r"|(?P<migrate>migrate\b(?! --))"
-    rf"|(?P<zzol>(?=(?:{'|'.join(sorted(_NAMES))})(?![\w-]))))"
+    rf"|(?P<zzol>(?=(?:{'|'.join(sorted(DJANGO_COMMANDS))})(?![\w-]))))"
 )
 
 

@@ -19,7 +19,7 @@ from sqlalchemy import Engine, event
 from zzol_relay.cli.context import Options
 from zzol_relay.cli.failures import exit_on_error
 from zzol_relay.cli.program import app
-from zzol_relay.django.advice import NOT_IN_DJANGO, RewritingStream, project_options, with_django_commands
+from zzol_relay.django.advice import DJANGO_COMMANDS, RewritingStream, project_options, with_django_commands
 from zzol_relay.django.config import alias_of, configs
 from zzol_relay.django.databases import engine_of
 
@@ -38,7 +38,7 @@ class Command(BaseCommand):
         # Remove the CLI's global options, which would load settings from outside Django.
         program.callback, program.params = None, []
         program.help = "Operate zzol-relay with the settings of this project."
-        program.commands = {name: each for name, each in program.commands.items() if name not in NOT_IN_DJANGO}
+        program.commands = {name: each for name, each in program.commands.items() if name in DJANGO_COMMANDS}
         with exit_on_error():
             reword = functools.partial(with_django_commands, program=_program(), options=project_options(options))
         _reword_help(program, reword)
