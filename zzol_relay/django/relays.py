@@ -84,6 +84,8 @@ def running_relay(alias: str) -> Relay:
     detect_fork()
     relay, config, *_ = _current(alias)
     if config.autostart and (process_of(relay).is_new or _lock(f"start {alias}").locked()) and _may_start(alias):
+        # Import before locking, so that a slow import doesn't make other threads record ahead of the announcement.
+        discover_consumers(alias)
         _start(relay, _lock(f"start {alias}"))
     if _is_exiting and config.autostart and not process_of(relay).is_running():
         _warn_of_exit()
