@@ -72,6 +72,42 @@ def test_the_documented_grants_are_enough(release, engine, make_engine, effects)
 
 
 @pytest.mark.extended
+def test_a_select_limit_hides_no_declaration(release, engine, make_engine, effects):
+    limited = make_engine(engine.url, connect_args={"init_command": "SET sql_select_limit = 1"})
+    old = release(OLD, on=limited)
+    send_bonus(release(NEW), engine)
+    wait_until(lambda: old.retries.count() or effects.count())
+    assert effects.of("A") == []
+
+
+@ON_ONE_DATABASE
+@pytest.mark.extended
+def test_types_may_be_of_a_subclass_of_str(release, engine, effects):
+    class Configured(str):
+        """Some parsers of configuration files return such strings."""
+
+    old = release(OLD)
+    send_bonus(release([Configured(each) for each in NEW]), engine)
+    wait_until(lambda: old.retries.count() or effects.count())
+    assert effects.of("A") == []
+
+
+@ON_ONE_DATABASE
+@pytest.mark.extended
+def test_a_declaration_counts_until_the_next_of_its_rare_heartbeats(release, make_shop, engine, effects):
+    old = release(OLD)
+    new = make_shop(heartbeat_interval=300)
+    new.consumer("billing", stream="orders", types=NEW)(write)
+    # Without its loops, the new release can't renew its announcement during the test.
+    process_of(new).consumers.announcer.announce()
+    age(engine, "4 MINUTE")
+    send_bonus(old, engine)
+    wait_until(old.retries.count)
+    age(engine, "3 MINUTE")
+    wait_until(lambda: effects.of("A") == [2])
+
+
+@pytest.mark.extended
 def test_it_waits_on_sqlite(sqlite_engine, make_shop, redis_client):
     handled = []
     relays = [make_shop(on=sqlite_engine) for _ in range(2)]
@@ -163,7 +199,7 @@ def test_an_outage_ends_no_declaration(release, engine, effects):
 @pytest.mark.extended
 def test_a_failed_announcement_stops_nothing_and_is_repeated(release, engine, effects, monkeypatch):
     with monkeypatch.context() as failing:
-        failing.setattr(announcements, "announce", lambda database, _: database.read("test", text("SELECT missing")))
+        failing.setattr(announcements, "announce", lambda database, *_: database.read("test", text("SELECT missing")))
         send_bonus(release(NEW), engine)
         effects.wait_for(2)
     wait_until(lambda: column(engine, "SELECT name FROM zzol_relay_duty WHERE name LIKE 'consumer:%'"))

@@ -164,10 +164,12 @@ def test_only_module_level_functions_are_compared():
 
     script = {"__name__": "__main__"}
     exec(compile("def handle(session, event): pass", "/srv/mailer.py", "exec"), script)
+    spawned = {"__name__": "__mp_main__"}
+    exec(compile("def handle(session, event): pass", "/srv/mailer.py", "exec"), spawned)
     package = {"__name__": "__main__", "__spec__": ModuleSpec("mailer.__main__", None)}
     exec(compile("def handle(session, event): pass", "/srv/mailer/__main__.py", "exec"), package)
 
     assert name_of(closure) == name_of(lambda session, event: None) == name_of(functools.partial(write)) == ""
-    assert name_of(script["handle"]) == "mailer.handle"
+    assert name_of(script["handle"]) == name_of(spawned["handle"]) == "mailer.handle"
     assert name_of(package["handle"]) == "mailer.__main__.handle"
     assert name_of(functools.wraps(write)(closure)) == "tests.support.consumers.write"

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 
 from sqlalchemy import Connection
 
-from zzol_relay.base.database.connections.connection import Database
+from zzol_relay.base.context import ProcessContext
 from zzol_relay.base.database.connections.errors import log_failure
 from zzol_relay.base.deployment.sql import announcements
 from zzol_relay.base.deployment.sql.announcements import Declaration, TypeCache, read_announcements
@@ -25,9 +25,10 @@ _REMEMBERED_RENEWALS = 12
 class Announcer:
     """``consumers`` returns all that the process declares, including those that it doesn't run."""
 
-    def __init__(self, database: Database, consumers: Callable[[], Iterable[Consumer]]) -> None:
+    def __init__(self, context: ProcessContext, consumers: Callable[[], Iterable[Consumer]]) -> None:
         self.consumers = consumers
-        self._db = database
+        self._db = context.database
+        self._interval = context.settings.heartbeat_interval
         self._renewed_at: deque[float] = deque(maxlen=_REMEMBERED_RENEWALS)
 
     def start(self) -> None:
@@ -40,7 +41,7 @@ class Announcer:
     def announce(self) -> None:
         """Store or renew the declarations. Database errors propagate."""
         if declarations := set(map(declaration_of, self.consumers())):
-            announcements.announce(self._db, declarations)
+            announcements.announce(self._db, declarations, self._interval)
             self._renewed_at.append(time.monotonic())
 
     def newer_types(self, consumer: Consumer) -> TypeCache:
@@ -79,8 +80,8 @@ def _handler_name(consumer: Consumer) -> str:
     if not (inspect.isfunction(function) and function.__qualname__.isidentifier()):
         return ""
     module: str | None = function.__module__
-    if module == "__main__":
-        # Every service's script has this name. Under ``python -m``, the spec has the real one.
+    if module in ("__main__", "__mp_main__"):
+        # Every service's script has these names, the second in a spawned process. With ``-m``, the spec has its own.
         spec = function.__globals__.get("__spec__")
         module = inspect.getmodulename(function.__code__.co_filename) if spec is None else spec.name
     return f"{module}.{function.__qualname__}"

@@ -1,7 +1,8 @@
 """The consumer declarations that processes have announced, each stored once in a ``relay_duty`` row.
 
 ``last_run_at`` is the declaration's *date*, the time of its first announcement. ``lease_until`` is the time of its
-latest one, which every heartbeat repeats. The dates tell two versions of an application apart during a rolling deploy.
+latest one, which every heartbeat repeats. If heartbeats are rarer than by default, it is later by the difference. The
+dates tell two versions of an application apart during a rolling deploy.
 
 A stream keeps a week's declarations, and the last ones of each consumer name, whose group may still exist.
 """
@@ -21,10 +22,11 @@ from sqlalchemy import Connection, case, select, update
 from sqlalchemy.exc import IntegrityError
 
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.dialect import from_now, seconds_since, utc_now
+from zzol_relay.base.database.dialect import ALL_ROWS, from_now, seconds_since, utc_now
 from zzol_relay.base.database.tables import Tables
 
-COUNTS_SECONDS = 65.0
+_USUAL_INTERVAL_SECONDS = 5.0
+COUNTS_SECONDS = _USUAL_INTERVAL_SECONDS + 60.0
 """How long a declaration counts after its latest announcement: until the next heartbeat, and then for a minute."""
 REMEMBERED_SECONDS = 7 * 86_400.0
 """A declaration that returns within this time keeps its date, so that a rollback doesn't make it the newest."""
@@ -32,6 +34,8 @@ REUSE_SECONDS = 0.5
 """How long ``TypeCache`` reuses an answer, so that a waiting event notices when a declaration has ended."""
 OWN_SCHEMA = {"schema_translate_map": None}
 """The execution options for reading on the application's connection, which may be mapped to a tenant's schema."""
+_ENCODER = msgspec.json.Encoder(enc_hook=str.__str__)
+"""The hook is for names and types that are of a subclass of ``str``."""
 
 
 class Declaration(msgspec.Struct, frozen=True):
@@ -56,18 +60,24 @@ class Announcement(NamedTuple):
     age: float
 
 
-def announce(database: Database, declarations: Collection[Declaration]) -> None:
-    """Store the declarations, or renew them with one statement. Database errors propagate."""
+def announce(database: Database, declarations: Collection[Declaration], interval: float = 0.0) -> None:
+    """Store the declarations, or renew them with one statement. Database errors propagate.
+
+    ``interval`` is the number of seconds until the next call.
+    """
     t = database.tables.lease
     rows = set(map(_row_name, declarations))
     date = case((t.c.lease_until < from_now(-REMEMBERED_SECONDS), utc_now()), else_=t.c.last_run_at)
+    latest = from_now(max(0.0, interval - _USUAL_INTERVAL_SECONDS))
     # MySQL assigns from left to right, and the date depends on the previous ``lease_until``.
-    renew = update(t).where(t.c.name.in_(rows)).ordered_values(("last_run_at", date), ("lease_until", utc_now()))
+    renew = update(t).where(t.c.name.in_(rows)).ordered_values(("last_run_at", date), ("lease_until", latest))
 
     def work(connection: Connection) -> None:
         if connection.execute(renew).rowcount < len(rows):
             for stream in {each.stream for each in declarations}:
                 _store_new(connection, database.tables, stream, declarations)
+            # The new rows need the same ``lease_until``.
+            connection.execute(renew)
 
     database.run_autocommit("announce", work)
 
@@ -82,7 +92,7 @@ def _store_new(connection: Connection, tables: Tables, stream: str, declarations
     new = {each for each in declarations if each.stream == stream} - {each.declaration for each in stored}
     reuse = update(t).where(t.c.lease_until < from_now(-REMEMBERED_SECONDS))
     for declaration in new:
-        json = msgspec.json.encode(declaration)
+        json = _ENCODER.encode(declaration)
         row = {"name": _row_name(declaration), "progress": json, "last_run_at": utc_now(), "lease_until": utc_now()}
         old_name = _row_name(forgotten.pop()) if forgotten else None
         # Another process may have stored the same declaration.
@@ -106,7 +116,9 @@ def read_announcements(
     c = tables.lease.c
     age = seconds_since(c.lease_until)
     chosen = select(c.progress, c.last_run_at, age.label("age")).where(c.name.like(f"{_row_prefix(stream)}%"))
-    rows = connection.execute(chosen if max_age is None else chosen.where(age < max_age), execution_options=OWN_SCHEMA)
+    if max_age is not None:
+        chosen = chosen.where(age < max_age)
+    rows = connection.execute(chosen.limit(ALL_ROWS), execution_options=OWN_SCHEMA)
     return [
         Announcement(msgspec.json.decode(row.progress, type=Declaration), row.last_run_at, float(row.age))
         for row in rows
@@ -114,7 +126,7 @@ def read_announcements(
 
 
 def _row_name(declaration: Declaration) -> str:
-    return _row_prefix(declaration.stream) + hashlib.sha256(msgspec.json.encode(declaration)).hexdigest()[:14]
+    return _row_prefix(declaration.stream) + hashlib.sha256(_ENCODER.encode(declaration)).hexdigest()[:14]
 
 
 def _row_prefix(stream: str) -> str:
