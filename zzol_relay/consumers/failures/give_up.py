@@ -5,11 +5,12 @@ markers outlive a transaction that doesn't commit:
 
 - The decision to give up is stored first, in ``relay_failure``. From then on, the handler never runs for that event
   again, because an interrupted callback may already have called another service.
-- Each call is counted in Redis until it ends, which reveals a callback that crashes its process.
+- Each live call is counted in Redis until it ends, which reveals a callback that crashes its process.
 """
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar
 
@@ -48,13 +49,17 @@ class GiveUpCall:
         self, received: Received, error: str, work: Callable[[Transaction[HandlerCalls]], T]
     ) -> T | CallbackFailure:
         """Run ``work`` in a transaction whose handler is the callback. ``error`` is the event's stored error."""
+        transact = functools.partial(self._transact, received, error, work)
+        if received.is_replay:
+            # Each replay counts its own crashes, so that an operator can try again after fixing their cause.
+            return await self._adapter.run(transact)
         marker = f"give-up-{received.event_id}"
         outcome: T | CallbackFailure
         if (unfinished := await self._unfinished.begin(marker)) >= MAX_UNFINISHED_CALLS:
             crashed = RelayError(f"begun {unfinished} times and never finished: does it end the process?")
             outcome = CallbackFailure(crashed, has_begun=False)
         else:
-            outcome = await self._adapter.run(lambda: self._transact(received, error, work))
+            outcome = await self._adapter.run(transact)
         # A call canceled by a shutdown never gets here, so it keeps its marker and counts as unfinished.
         await self._unfinished.end(marker)
         return outcome
