@@ -66,7 +66,11 @@ class ReplayScheduler:
         try:
             if await self._advance_despite_errors(run, is_active) and is_active():
                 return True
-            await self._wait_for_all()
+            while self._running:
+                await self._wait_for_all(timeout=_POLL_SECONDS)
+                if self._running and is_active():
+                    # A replay that hangs must not hold up the others once a pause has ended.
+                    return True
             return False
         except BaseException:
             await end_tasks(self._running)
@@ -101,7 +105,7 @@ class ReplayScheduler:
                     return all(outcomes)
         return False
 
-    async def _wait_for_all(self, *, timeout: float | None = None) -> None:
+    async def _wait_for_all(self, *, timeout: float) -> None:
         """Let the running replays end. If one meets an outage, it stays pending, so its error can be ignored."""
         if self._running:
             ended, _ = await asyncio.wait(self._running, timeout=timeout)
