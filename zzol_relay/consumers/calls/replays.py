@@ -44,7 +44,7 @@ class Caller(Protocol):
     busy_lanes: BusyLanes
 
     def admits(self, dead: Replay) -> bool:
-        """Return False if the replay must wait for a later round."""
+        """Return False if the replay must wait, because calls are throttled."""
 
     async def replay_without_call(self, replay: ReplayCall) -> bool:
         """Settle the replay if it must not make a call, and return whether it did."""
@@ -141,7 +141,8 @@ class CallReplays:
 
     async def _replay(self, replay: ReplayCall) -> None:
         if not self._caller.admits(replay.dead):
-            raise skipped(replay.dead)
+            replay.attempt.is_throttled = True
+            return
         try:
             await self._stores.unfinished_replays.mark([replay.dead], is_alone=replay.turn.batch.is_alone)
         except (SuspectsError, RelayError) as crashes:

@@ -35,6 +35,7 @@ class Attempt:
         failed: The replay that caused ``error``, if any is known to.
         has_begun: Whether it called the application's code or the backend.
         is_from_call: Whether ``error`` came from a task's function, which no rollback undoes.
+        is_throttled: Whether it may not start yet, and nor may the replays after it.
         gave_up: The stored error of an event whose refund was run instead of a call.
     """
 
@@ -47,6 +48,7 @@ class Attempt:
     has_begun: bool = False
     is_from_call: bool = False
     is_held_elsewhere: bool = False
+    is_throttled: bool = False
     gave_up: str | None = None
     wait: BackendWait | None = None
 

@@ -172,12 +172,12 @@ class TaskExecution(CallExecution):
             if remembered.received.is_replay or not self._stores.safeguards.is_suspect(remembered.received):
                 return remembered.value
             self.results.forget(received)
-        self.results.call_begins()
+        self.results.call_begins(received)
         try:
             result = await self._function.call(event, functools.partial(self.overdue.add, job))
         except Exception:
             self.overdue.discard(job)
-            self.results.call_failed()
+            self.results.call_failed(received)
             raise
         except asyncio.CancelledError:
             # A stop can't end a thread, so the call remains overdue, and may still succeed.

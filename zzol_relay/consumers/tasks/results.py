@@ -7,6 +7,7 @@ restart. After many such failures in a row, calls therefore slow to a trickle, u
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -17,6 +18,7 @@ _MIN_PRUNED_RESULTS = 1000
 _MAX_FAILURES_IN_A_ROW = 50
 """Counts events, not attempts, so a few that always fail never reach it."""
 _TRIAL_INTERVAL_SECONDS = 2.0
+_REPORT_SECONDS = 10.0
 
 
 class Remembered(NamedTuple):
@@ -28,19 +30,22 @@ class UnrecordedResults:
     """One task's results. ``holds(shard, entry_id)`` returns whether this process still has an entry."""
 
     def __init__(self, holds: Callable[[str, str], bool]) -> None:
-        self.was_throttled = asyncio.Event()
-        """Set when ``admits`` may have refused an entry."""
+        self.has_refused = asyncio.Event()
+        """Set when ``admits`` refuses an entry."""
         self._holds = holds
         self._results: dict[str, Remembered] = {}
         self._prune_at = _MIN_PRUNED_RESULTS
         self._failures_in_a_row = 0
-        self._next_trial = 0.0
+        self._next_trials = {False: 0.0, True: 0.0}
+        """By ``is_replay``. With a shared trial, old letters that always fail could keep all new events waiting."""
+        self._refused_at = -math.inf
 
     @property
     def throttling_failures(self) -> int:
-        """The number of failures in a row if they are slowing calls down, otherwise 0. Thread-safe."""
+        """The number of failures in a row if they have recently kept a call waiting, otherwise 0. Thread-safe."""
         failures = self._failures_in_a_row
-        return failures if failures >= _MAX_FAILURES_IN_A_ROW else 0
+        is_recent = time.monotonic() - self._refused_at < _REPORT_SECONDS
+        return failures if failures >= _MAX_FAILURES_IN_A_ROW and is_recent else 0
 
     def get(self, received: Received) -> Remembered | None:
         return self._results.get(received.event_id) if self._results else None
@@ -49,15 +54,20 @@ class UnrecordedResults:
         """Return whether the entry may run now. One whose call has already succeeded always may."""
         if self._failures_in_a_row < _MAX_FAILURES_IN_A_ROW:
             return True
-        return time.monotonic() >= self._next_trial or self.get(received) is not None
+        now = time.monotonic()
+        if now >= self._next_trials[received.is_replay] or self.get(received) is not None:
+            return True
+        self._refused_at = now
+        self.has_refused.set()
+        return False
 
-    def call_begins(self) -> None:
+    def call_begins(self, received: Received) -> None:
         if self._failures_in_a_row:
-            self._next_trial = time.monotonic() + _TRIAL_INTERVAL_SECONDS
+            self._next_trials[received.is_replay] = time.monotonic() + _TRIAL_INTERVAL_SECONDS
 
-    def call_failed(self) -> None:
+    def call_failed(self, received: Received) -> None:
         """Let another event have the trial, or events whose calls always fail could take them all."""
-        self._next_trial = 0.0
+        self._next_trials[received.is_replay] = 0.0
 
     def recorded(self) -> None:
         self._failures_in_a_row = 0
@@ -65,8 +75,6 @@ class UnrecordedResults:
     def remember(self, received: Received, value: Any) -> None:
         if self.get(received) is None:
             self._failures_in_a_row += 1
-        if self.throttling_failures:
-            self.was_throttled.set()
         if len(self._results) >= self._prune_at:
             # Forget the events that another process has taken over.
             self._results = {

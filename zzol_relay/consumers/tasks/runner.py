@@ -187,10 +187,9 @@ class TaskRunner(ConsumerRunner):
     async def _keep_admitting(self) -> None:
         """Queue the lanes again that were passed over while calls were throttled."""
         while True:
-            await self._results.was_throttled.wait()
+            await self._results.has_refused.wait()
             await asyncio.sleep(_ADMISSION_SECONDS)
-            if not self._results.throttling_failures:
-                self._results.was_throttled.clear()
+            self._results.has_refused.clear()
             self._lanes.requeue()
 
     def _page_size(self) -> int:
