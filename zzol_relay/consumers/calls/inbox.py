@@ -101,7 +101,7 @@ class CallInbox:
         self._database = database
         self._stores = stores
         self._threads: ResilientExecutor | None = None
-        self._has_write_failed = False
+        self.has_write_failed = False
         self._unchecked_commits: Counter[str] = Counter()
         """For each shard, the number of records since the database was last checked for lost commits."""
         self._checked_at: dict[str, float] = {}
@@ -149,7 +149,7 @@ class CallInbox:
             # After a failed write, always use ``lock``, which is itself a write. As long as the database rejects
             # writes, retries then fail here instead of making the call again. It also reads the database's clock,
             # which the fast path needs.
-            needs_lock = self._has_write_failed or (is_lone and ":" in batches[0].lane)
+            needs_lock = self.has_write_failed or (is_lone and ":" in batches[0].lane)
             if needs_lock or not steps.peek_if_free(decoded):
                 # This skips any lane in which another process is running a replay.
                 steps.lock(decoded)
@@ -206,9 +206,9 @@ class CallInbox:
         except LaneHeldError:
             raise
         except Exception:
-            self._has_write_failed = True
+            self.has_write_failed = True
             raise
-        self._has_write_failed = not is_recorded
+        self.has_write_failed = not is_recorded
         return is_recorded
 
     def _is_check_overdue(self, key: str, now: float) -> bool:

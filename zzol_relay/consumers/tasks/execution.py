@@ -154,24 +154,40 @@ class TaskExecution(CallExecution):
     # Calls
 
     async def call(self, part: Part) -> LaneResult | None:
-        """Make the part's call, unless it has succeeded before, and return the lane's result if it fails.
+        """Make the part's call, unless its outcome is remembered, and return the lane's result if it fails.
 
         Otherwise the part must go to ``record`` or ``run_on_success``.
         """
         received = part.batch.entries[0]
-        part.is_value_remembered = self.results.get(received) is not None
+        remembered = self.results.get(received)
+        part.is_value_remembered = remembered is not None and remembered.error is None
         try:
             part.value = await self._result_for(part.batch, received, part.events[0])
         except Exception as error:
-            return await self.policy.after_failure(part.batch, error, is_from_call=True)
+            return await self._after_failed_call(part.batch, error)
         return None
+
+    async def _after_failed_call(self, batch: LaneBatch, error: Exception) -> LaneResult:
+        result = await self.policy.after_failure(batch, error, is_from_call=True)
+        is_settled = result.handled or result.failure_kind in (FailureKind.FAILED, FailureKind.ASKED_TO_WAIT)
+        # The call has used its attempt, so the next try only stores the outcome. GiveUp is asked for again, because
+        # another process may pay meanwhile.
+        if not is_settled and not isinstance(error, GiveUp):
+            self.results.remember_error(batch.entries[0], error)
+        if result.failure_kind is FailureKind.OUTAGE_FOR_ALL:
+            self.inbox.has_write_failed = True
+        return result
 
     async def _result_for(self, job: LaneBatch | Replay, received: Received, event: InboundEvent) -> Any:
         if (remembered := self.results.get(received)) is not None:
             # A rewind repeats the earlier calls, so repeat this one after them.
-            if remembered.received.is_replay or not self._stores.safeguards.is_suspect(remembered.received):
+            is_valid = remembered.received.is_replay or not self._stores.safeguards.is_suspect(remembered.received)
+            if is_valid and remembered.error is None:
                 return remembered.value
             self.results.forget(received)
+            is_same_entry = remembered.received.id == received.id and not received.is_replay
+            if is_valid and is_same_entry and remembered.error is not None:
+                raise remembered.error
         self.results.call_begins(received)
         try:
             result = await self._function.call(event, functools.partial(self.overdue.add, job))
@@ -231,6 +247,7 @@ class TaskExecution(CallExecution):
         if result is not None and result.handled and result.failure_kind is None:
             if part.events:
                 self.results.recorded()
+                self.inbox.has_write_failed = False
         elif part.events:
             self._remember(received, part.value)
         if result is not None and result.handled:

@@ -24,6 +24,8 @@ _REPORT_SECONDS = 10.0
 class Remembered(NamedTuple):
     received: Received
     value: Any
+    error: Exception | None = None
+    """Set instead of ``value`` if the call has failed for good, but its rejection or dead letter isn't stored yet."""
 
 
 class UnrecordedResults:
@@ -51,7 +53,7 @@ class UnrecordedResults:
         return self._results.get(received.event_id) if self._results else None
 
     def admits(self, received: Received) -> bool:
-        """Return whether the entry may run now. One whose call has already succeeded always may."""
+        """Return whether the entry may run now. One whose call has already ended always may."""
         if self._failures_in_a_row < _MAX_FAILURES_IN_A_ROW:
             return True
         now = time.monotonic()
@@ -75,6 +77,12 @@ class UnrecordedResults:
     def remember(self, received: Received, value: Any) -> None:
         if self.get(received) is None:
             self._failures_in_a_row += 1
+        self._add(Remembered(received, value))
+
+    def remember_error(self, received: Received, error: Exception) -> None:
+        self._add(Remembered(received, None, error))
+
+    def _add(self, remembered: Remembered) -> None:
         if len(self._results) >= self._prune_at:
             # Forget the events that another process has taken over.
             self._results = {
@@ -83,7 +91,7 @@ class UnrecordedResults:
                 if self._holds(kept.received.key, kept.received.id)
             }
             self._prune_at = max(_MIN_PRUNED_RESULTS, 2 * len(self._results))
-        self._results[received.event_id] = Remembered(received, value)
+        self._results[remembered.received.event_id] = remembered
 
     def forget(self, received: Received) -> None:
         if self._results:
