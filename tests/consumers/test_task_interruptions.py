@@ -3,6 +3,7 @@
 import math
 import threading
 import time
+import uuid
 from contextlib import closing
 from types import SimpleNamespace
 
@@ -19,6 +20,7 @@ from tests.support.consumers import (
     WRITE,
     add_entry,
     add_numbers,
+    add_replays,
     group_is_done,
     inbox,
     order,
@@ -35,6 +37,7 @@ from zzol_relay.app.internals import process_of
 from zzol_relay.base.database.connections.errors import RolledBackError
 from zzol_relay.consumers.calls import inbox as call_inbox
 from zzol_relay.consumers.data_loss.safeguards import ConsumerSafeguards
+from zzol_relay.consumers.failures.replay_scheduler import ReplayScheduler
 from zzol_relay.consumers.redis.group import Group
 from zzol_relay.consumers.scheduling.drain import ShardDrain
 from zzol_relay.consumers.shard_reader import ShardReader
@@ -50,7 +53,12 @@ def spy(monkeypatch, owner, name):
     """Return a list that grows whenever the function is called."""
     calls = []
     original = getattr(owner, name)
-    monkeypatch.setattr(owner, name, lambda *arguments: (calls.append(arguments), original(*arguments))[1])
+
+    def record_call(*arguments, **options):
+        calls.append(arguments)
+        return original(*arguments, **options)
+
+    monkeypatch.setattr(owner, name, record_call)
     return calls
 
 
@@ -204,6 +212,37 @@ def test_a_pause_lets_the_running_call_finish(start_task, service, effects, redi
     assert service.of("A") == list(range(1, 61))
 
 
+@pytest.mark.extended
+def test_replays_go_on_after_a_pause_although_one_of_them_hangs(start_task, service, engine, monkeypatch):
+    monkeypatch.setattr("zzol_relay.consumers.failures.replay_scheduler._POLL_SECONDS", 0.1)
+    waits = spy(monkeypatch, ReplayScheduler, "_wait_for_all")
+    service.slow = {1}
+    add_replays(engine, [("A", 1)])
+    relay = start_task()
+    service.wait_for(1)
+    waits.clear()
+    relay.pauses.pause("consumer", "billing", reason="test", force=True)
+    wait_until(lambda: waits)
+    add_replays(engine, [("B", 2)])
+    relay.pauses.resume("consumer", "billing")
+    wait_until(lambda: inbox(engine) == {"applied": 1})
+    assert service.calls == [("A", 1), ("B", 2)]
+
+
+def test_a_replay_repeats_a_refund_that_crashes_have_interrupted(start_task, service, engine, effects, redis_client):
+    service.errors = {1: [GiveUp("the account is closed")]}
+    event_id = str(uuid.uuid4())
+    redis_client.hset(f"{KEY}:group:billing:replay:give-up-{event_id}", mapping={"first": 1, "second": 1, "third": 1})
+    add_entry(redis_client, "A", 1, sequence=1, id=event_id)
+    relay = start_task(on_give_up=refund, compensates=True)
+    wait_until(relay.consumer_dead_letters.count)
+    (letter,) = relay.consumer_dead_letters.list()
+    assert "begun 3 times and never finished" in letter.last_error
+    relay.consumer_dead_letters.replay([letter.id])
+    wait_until(lambda: column(engine, "SELECT status FROM zzol_inbox_dead_letter") != ["PENDING"])
+    assert (service.of("A"), effects.of("refund")) == ([1], [1])
+
+
 @pytest.mark.parametrize("kind", ["task", "webhook"])
 def test_no_call_starts_after_the_lease_has_ended(kind, start_task, service, make_shop, redis_client, monkeypatch):
     """The renewals hang, as they do while Redis is unreachable."""
@@ -240,6 +279,24 @@ def test_no_call_starts_after_the_lease_has_ended(kind, start_task, service, mak
         is_reachable.set()
         wait_until(lambda: group_is_done(redis_client))
     assert service.of("A") == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("error", "outcome"),
+    [(ValueError("a bug"), "dead"), pytest.param(RejectedError("no"), "rejected", marks=pytest.mark.extended)],
+)
+def test_a_failed_call_is_not_repeated_while_its_outcome_cannot_be_stored(
+    error, outcome, start_task, service, engine, redis_client
+):
+    read_only = "SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1290, MESSAGE_TEXT = 'running with the --read-only option'"
+    execute(engine, f"CREATE TRIGGER refuse BEFORE INSERT ON zzol_inbox_event FOR EACH ROW {read_only}")
+    service.errors = {1: 100 * [error]}
+    add_entry(redis_client, None, 1)
+    relay = start_task(max_attempts=1, settings={"reconnect_delay": 0.01, "reconnect_delay_max": 0.02})
+    wait_until(lambda: len(relay.facts.of(LoopFailed)) > 2)
+    execute(engine, "DROP TRIGGER refuse")
+    wait_until(lambda: inbox(engine) == {outcome: 1})
+    assert service.of(None) == [1]
 
 
 def test_a_call_is_not_repeated_while_its_record_fails(start_task, service, engine, redis_client):
