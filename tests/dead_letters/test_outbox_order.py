@@ -10,6 +10,10 @@ from zzol_relay.base.redis.keys import ShardKeys
 pytestmark = pytest.mark.usefixtures("relay_tables")
 
 DEAD = "SELECT sequence FROM zzol_outbox_event WHERE status = 'DEAD_LETTER' ORDER BY sequence"
+APPLY_SECOND = (
+    "INSERT INTO zzol_inbox_checkpoint (consumer, channel, last_sequence, updated_at)"
+    " VALUES ('billing', 'room:A', 2, UTC_TIMESTAMP())"
+)
 
 
 def test_a_later_letter_waits_until_the_older_ones_are_resolved(producer, engine):
@@ -32,11 +36,7 @@ def test_an_event_in_between_that_no_consumer_has_applied_hides_nothing(between,
 def test_an_overtaken_letter_holds_back_nothing(producer, engine):
     *_, third = record(producer, engine, count=3)
     make_dead(engine, "sequence != 2")
-    execute(
-        engine,
-        "INSERT INTO zzol_inbox_checkpoint (consumer, channel, last_sequence, updated_at)"
-        " VALUES ('billing', 'room:A', 2, UTC_TIMESTAMP())",
-    )
+    execute(engine, APPLY_SECOND)
     assert producer.dead_letters.replay([third.event_id]) == 1
 
 
@@ -88,3 +88,40 @@ def test_a_later_replay_stays_behind_one_that_crashes_its_poller(policy, later, 
     make_due(engine)
     assert worker.run_once() == 0
     assert column(engine, "SELECT status FROM zzol_outbox_event ORDER BY sequence") == ["DEAD_LETTER", later]
+
+
+@pytest.mark.parametrize("batch_rows", [1, 500])
+def test_a_replay_waits_for_an_earlier_one_beyond_finished_events(
+    batch_rows, producer, make_worker, engine, redis_client
+):
+    worker = make_worker(batch_rows=batch_rows, retry_delay=600, retry_delay_max=600)
+    first, *_ = record(producer, engine, count=5)
+    make_dead(engine)
+    execute(engine, "UPDATE zzol_outbox_event SET status = 'PUBLISHED' WHERE sequence = 2")
+    execute(engine, "UPDATE zzol_outbox_event SET status = 'DISCARDED' WHERE sequence = 4")
+    poison = ShardKeys(KEY).seen(str(first.event_id), 1)
+    redis_client.lpush(poison, "of the wrong type")
+    assert producer.dead_letters.replay(DeadLetterFilter()) == 3
+    assert worker.run_once() == 0
+    redis_client.delete(poison)
+    for sequence in (5, 3, 1, 5, 3, 5):
+        execute(engine, "UPDATE zzol_outbox_event SET due_at = created_at WHERE sequence = :it", it=sequence)
+        worker.run_once()
+    published = [(fields["sequence"], fields.get("prevsequence")) for _, fields in redis_client.xrange(KEY)]
+    assert [sequence for sequence, _ in published] == ["1", "3", "5"]
+    assert published[1:] == [("3", "2"), ("5", "4")]
+
+
+@pytest.mark.parametrize("max_attempts", [1, 10])
+def test_an_overtaken_replay_that_fails_holds_back_nothing(max_attempts, producer, make_worker, engine, redis_client):
+    worker = make_worker(max_attempts=max_attempts, retry_delay=600, retry_delay_max=600)
+    first, *_ = record(producer, engine, count=3)
+    make_dead(engine)
+    execute(engine, "UPDATE zzol_outbox_event SET status = 'PUBLISHED' WHERE sequence = 2")
+    execute(engine, APPLY_SECOND)
+    redis_client.lpush(ShardKeys(KEY).seen(str(first.event_id), 1), "of the wrong type")
+    producer.dead_letters.replay(DeadLetterFilter())
+    worker.run_once()
+    execute(engine, "UPDATE zzol_outbox_event SET due_at = created_at WHERE sequence = 3")
+    worker.run_once()
+    assert [each.sequence for each in entries(redis_client)] == [3]

@@ -74,6 +74,8 @@ class OutgoingEvent:
     """The shard's epoch when ``mode`` was chosen."""
     min_last_sequence: int = 0
     """In HEAD mode, the sequence number that the channel must already have reached in Redis."""
+    awaited_replay: int | None = None
+    """For a replay whose own predecessor is finished, the sequence number of an earlier replay that takes its place."""
     earlier_replay: OutgoingEvent | None = None
     """In REPLAY mode, the predecessor, if it is replayed in the same batch. Redis must have accepted it."""
     former_entry_ids: str = ""
@@ -96,7 +98,7 @@ class OutgoingEvent:
     @property
     def previous_position(self) -> ChannelPosition:
         """The position of the event's predecessor in the channel."""
-        return (self.event.channel, self.prev_sequence)
+        return (self.event.channel, self.awaited_replay or self.prev_sequence)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

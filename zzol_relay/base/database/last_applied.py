@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from sqlalchemy import ColumnElement, Table, case, func, select
+from collections.abc import Collection
+
+from sqlalchemy import ColumnElement, Connection, FromClause, Table, case, exists, func, select
 
 from zzol_relay.base.database.tables import Tables
 
@@ -30,3 +32,14 @@ def is_overtaken(tables: Tables) -> ColumnElement[bool]:
     """Build a condition for the dead letters whose consumer has applied a later event of the same channel."""
     # The comparison is NULL without a sequence number or a checkpoint.
     return (tables.inbox_dead_letter.c.sequence < applied_in_channel(tables)).is_(True)
+
+
+def is_overtaken_anywhere(
+    connection: Connection, tables: Tables, events: FromClause, except_for: Collection[str] = ()
+) -> ColumnElement[bool]:
+    """Build a condition for the outbox rows in ``events`` after which any consumer has applied a later event."""
+    c = tables.checkpoint.c
+    # The key starts with the consumer, so the lookup must name the consumers.
+    consumers = set(connection.scalars(select(c.consumer).distinct()))
+    of_channel = (c.consumer.in_(consumers.difference(except_for)), c.channel == events.c.channel)
+    return exists().where(*of_channel, last_applied(tables.checkpoint) > events.c.sequence).correlate(events)

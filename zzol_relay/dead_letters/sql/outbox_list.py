@@ -16,7 +16,7 @@ from zzol_relay.base.batches import batched
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.job_items import outbox_replay
-from zzol_relay.base.database.last_applied import last_applied
+from zzol_relay.base.database.last_applied import is_overtaken_anywhere
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.database.tables import UNCLAIMED, Tables
 from zzol_relay.base.effective_settings.sql import on_dead_letter_in
@@ -47,15 +47,8 @@ class OutboxDeadLetterStore(FailureList[OutboxRecord, uuid.UUID]):
         return [found for (found,) in self._db.read("dead_letters", chosen)]
 
     def _is_overtaken(self, except_for: Collection[str]) -> ColumnElement[bool]:
-        return self._db.run("dead_letters", lambda connection: self._is_overtaken_in(connection, except_for))
-
-    def _is_overtaken_in(self, connection: Connection, except_for: Collection[str] = ()) -> ColumnElement[bool]:
-        checkpoint = self._db.tables.checkpoint
-        c = checkpoint.c
-        # The key starts with the consumer, so the lookup must name the consumers.
-        consumers = set(connection.scalars(select(c.consumer).distinct()))
-        of_channel = (c.consumer.in_(consumers.difference(except_for)), c.channel == self._t.c.channel)
-        return exists().where(*of_channel, last_applied(checkpoint) > self._t.c.sequence).correlate(self._t)
+        tables = self._db.tables
+        return self._db.run("dead_letters", lambda each: is_overtaken_anywhere(each, tables, self._t, except_for))
 
     def _still_in_order(self, consumer: str, channels: Mapping[str, Mapping[int, int]]) -> Iterable[Any]:
         return self._db.run("dead_letters", lambda connection: self._read_in_order(connection, consumer, channels))
@@ -67,7 +60,8 @@ class OutboxDeadLetterStore(FailureList[OutboxRecord, uuid.UUID]):
         # Within a channel, row numbers rise with the sequence numbers.
         newest = max(max(numbers) for numbers in channels.values())
         chosen = select(c.id, c.channel, c.sequence).where(c.channel.in_(channels), c.id + 0 < newest, self._is_listed)
-        chosen = chosen.where(c.sequence.is_not(None), c.replays < MAX_REPLAYS, ~self._is_overtaken_in(connection))
+        is_overtaken = is_overtaken_anywhere(connection, self._db.tables, self._t)
+        chosen = chosen.where(c.sequence.is_not(None), c.replays < MAX_REPLAYS, ~is_overtaken)
         return connection.execute(chosen).all()
 
     def _held_back(self, action: Action, letters: Sequence[Any]) -> set[int]:

@@ -7,7 +7,7 @@
 You can skip the other modules on a first reading:
 
 - ``scheduling`` chooses candidate rows for each claim, and reschedules rows that are waiting for a predecessor.
-- ``failed_replays`` returns a channel's later replays to the dead letters if an earlier one fails.
+- ``failed_replays`` keeps a channel's replays in order if an earlier one fails.
 - ``parking`` defines holds, and moves held rows out of the index range that claims scan.
 - ``stale_claims`` releases the claims of dead pollers, and corrects due times after the clock has been set back.
 """

@@ -20,6 +20,7 @@ from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.events.event import Event
 from zzol_relay.base.retry_policy import batch_limit
 from zzol_relay.outbox.ordering import BatchPlan, ChannelPosition, DeadLetterPolicy, Mode, OutgoingEvent, plan_batch
+from zzol_relay.outbox.sql.poller.failed_replays import link_replays
 from zzol_relay.outbox.sql.poller.parking import Hold
 from zzol_relay.outbox.sql.poller.predecessor_query import predecessors_of_locked, probably_sent
 from zzol_relay.outbox.sql.poller.row_locks import RowLocks
@@ -59,6 +60,7 @@ class ClaimQuery:
 
     def __init__(self, tables: Tables, settings: Settings, current_shard_key: Callable[[Event, str], str]) -> None:
         t = self._t = tables.outbox
+        self._tables = tables
         self._settings = settings
         self._current_shard_key = current_shard_key
         self._mark_claimed = PreparedSql(
@@ -90,6 +92,8 @@ class ClaimQuery:
 
         # Check the order. Read the predecessors in a new statement, because the locking one may have seen stale data.
         predecessors = predecessors_of_locked(connection, self._t, rows, in_flight)
+        if policy == "skip":
+            predecessors |= link_replays(connection, self._tables, rows, predecessors)
         unmarked = {} if are_new else probably_sent(rows, predecessors)
         plan = plan_batch(
             rows,
