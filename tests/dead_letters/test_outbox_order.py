@@ -125,3 +125,11 @@ def test_an_overtaken_replay_that_fails_holds_back_nothing(max_attempts, produce
     execute(engine, "UPDATE zzol_outbox_event SET due_at = created_at WHERE sequence = 3")
     worker.run_once()
     assert [each.sequence for each in entries(redis_client)] == [3]
+
+
+def test_held_letters_use_up_no_limit(producer, engine):
+    record(producer, engine, count=5)
+    make_dead(engine, ago=60)
+    make_dead(engine, "sequence = 1")
+    replayed = [producer.dead_letters.replay(DeadLetterFilter(), limit=2) for _ in range(4)]
+    assert replayed == [2, 2, 1, 0]

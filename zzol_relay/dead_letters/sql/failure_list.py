@@ -615,8 +615,10 @@ class FailureList(Generic[Letter, Id]):
         unmatched = set(which.only_rows or ())
         position: ListCursor | None = None
         postponed: list[int] = []
+        # A confirmed count includes the held letters. Any other limit doesn't, or they could fill every call.
+        counts_held = job.expected is not None
         while left > 0:
-            size = min(BATCH, left)
+            size = BATCH if postponed and not counts_held else min(BATCH, left)
             page = self.search(which, order=self._move_order, after=position, limit=size, only=self._movable(action))
             letters = self._skip_exhausted(action, page.letters)
             if which.only_rows is not None:
@@ -625,12 +627,15 @@ class FailureList(Generic[Letter, Id]):
             # The letters that hold these back may be on a later page.
             held = self._held_back(action, letters)
             postponed += held
-            yield from move([letter for letter in letters if letter.id not in held])
+            free = [letter for letter in letters if letter.id not in held]
+            if len(free) > left:
+                free = sorted(free, key=lambda letter: letter.id)[:left]
+            yield from move(free)
+            left -= len(letters) if counts_held else len(free)
             if page.next is None:
                 break
-            left -= len(letters)
             position = page.next
-        for numbers in batched(sorted(postponed), BATCH):
+        for numbers in batched(sorted(postponed)[: None if counts_held else left], BATCH):
             yield from move(self.by_row_numbers(numbers))
         # Account for the letters that the operator has confirmed, but that no longer match.
         if which.only_rows is None and job.remaining:
