@@ -114,3 +114,12 @@ def test_queued_replays_are_listed_and_stopped(operator):
     assert operator.run("stop", "--all", "--consumer", "billing").out == "stopped 2\n"
     assert operator.statuses(CONSUMERS) == [*3 * ["DEAD_LETTER"], "DISCARDED"]
     assert (operator.run("stop", "--all").code, operator.run("stop").code) == (1, 2)
+
+
+def test_the_idempotency_key_is_that_of_the_call(task, operator, cli_env):
+    execute(operator.engine, "UPDATE zzol_outbox_event SET status = 'PENDING' WHERE id = 1")
+    add_failure(operator.engine, 0, event_id=uuid.UUID(operator.events[0]).bytes, consumer="", status="RETRYING")
+    add_failure(operator.engine, 7, status="RETRYING")
+    answer = run_cli("retries", "now", "--all", **cli_env)
+    assert answer.out == "retried 2\n"
+    assert f"the idempotency key {uuid.UUID(int=7)}" in answer.err

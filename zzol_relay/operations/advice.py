@@ -125,7 +125,7 @@ class Advisor:
     ) -> Outlook:
         """Describe an action on the first ``limit`` selected letters, which are among the first ``scan_limit``."""
         rows = self._histories(store, which, scan_limit)
-        outlook = Outlook(self._notes(store, action, which, rows))
+        outlook = Outlook(self._notes(store, action, rows))
         if action == "replay":
             unordered = self._unordered(store, rows)
             overtaken = store.overtaken(which, except_for=self._applying, scan_limit=scan_limit)
@@ -193,7 +193,7 @@ class Advisor:
             fault = "handler or its data" if self.is_rolled_back(letter.consumer) else "cause of the error"
             next_step = f"Fix the {fault}, then replay this event."
             favors_replay = True
-        return Advice(attempts, next_step, favors_replay, self._notes(self._letters, "replay", [letter.id], rows))
+        return Advice(attempts, next_step, favors_replay, self._notes(self._letters, "replay", rows))
 
     def _kinds(self, consumers: Collection[str]) -> set[str]:
         """Return the kinds that processes report. '' stands for a consumer whose kind is unknown."""
@@ -239,7 +239,7 @@ class Advisor:
             counts[self._plan(store, row)] += row.letters
         return counts
 
-    def _notes(self, store: FailureList[Any, Any], action: Action, which: Which, rows: Sequence[Any]) -> list[str]:
+    def _notes(self, store: FailureList[Any, Any], action: Action, rows: Sequence[Any]) -> list[str]:
         counts = self._count_plans(store, rows)
         if action == "discard":
             notes = ["A discard doesn't refund: it runs nothing, not even on_give_up."] if rows else []
@@ -249,8 +249,8 @@ class Advisor:
             notes = [f"A {action} {_RUNS[plan]}" for plan in counts]
         else:
             notes = _describe(counts, action, "event")
-        only = store.by_row_numbers([each.id for each in store.selected(which, 1)]) if counts.total() == 1 else []
-        if caution := self.caution({row.consumer for row in rows}, only[0].event_id if only else None):
+        only_id = rows[0].event_id if counts.total() == 1 else None
+        if caution := self.caution({row.consumer for row in rows}, only_id and uuid.UUID(bytes=bytes(only_id))):
             notes.append(caution)
         for name in sorted({row.consumer for row in rows}) if action != "discard" else ():
             if rate := max((rate_of(each, name) for each in self._heartbeats), default=""):

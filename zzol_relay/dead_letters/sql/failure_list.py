@@ -438,17 +438,18 @@ class FailureList(Generic[Letter, Id]):
         return list(itertools.islice((row for row in rows if only_rows is None or row.id in only_rows), limit))
 
     def call_histories(self, which: Sequence[Id] | DeadLetterFilter, *, scan_limit: int | None = None) -> Iterator[Any]:
-        """Yield the selected rows' ``consumer``, ``last_error`` and call history, with the number of such ``letters``.
+        """Yield the selected rows' ``consumer`` and call history, with the number of such ``letters``.
 
-        A row whose consumer has decided to give up comes alone, with its row ``number``. Needs a ``consumer`` column.
+        ``event_id`` and ``last_error`` are only meaningful for a single letter. A row whose consumer has decided to
+        give up always comes alone, with its row ``number``. Needs a ``consumer`` column.
         """
         c = self._t.c
         failure = self._db.tables.failure.alias("calls")
         f = failure.c
         attempts = func.coalesce(f.attempts, 0).label("attempts")
         number = case((f.give_up_error.is_not(None), c.id)).label("number")
-        texts: list[Any] = [func.min(column).label(column.name) for column in (f.give_up_error, c.last_error)]
-        columns = (c.consumer, attempts, f.attempts_without_success, number, *texts, func.count().label("letters"))
+        first: list[Any] = [func.min(each).label(each.name) for each in (f.give_up_error, c.last_error, c.event_id)]
+        columns = (c.consumer, attempts, f.attempts_without_success, number, *first, func.count().label("letters"))
         joined = self._t.outerjoin(failure, (f.event_id == c.event_id) & (f.consumer == c.consumer))
         for part in self._selections(which, scan_limit):
             grouped = part.with_only_columns(*columns).select_from(joined).order_by(None)
