@@ -2,6 +2,8 @@
 
 import pytest
 
+from tests.support.cli import run_cli
+from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import KEY, column, execute, make_dead, make_due, record
 from tests.support.streams import entries
 from zzol_relay import DeadLetterFilter
@@ -133,3 +135,20 @@ def test_held_letters_use_up_no_limit(producer, engine):
     make_dead(engine, "sequence = 1")
     replayed = [producer.dead_letters.replay(DeadLetterFilter(), limit=2) for _ in range(4)]
     assert replayed == [2, 2, 1, 0]
+
+
+@ON_ONE_DATABASE
+@pytest.mark.extended
+def test_a_held_replay_is_marked_and_named_by_its_event_id(
+    producer, make_relay, engine, database_url, redis_server, redis_client, admin
+):
+    first, second = record(producer, engine, count=2)
+    make_dead(engine)
+    redis_client.lpush(ShardKeys(KEY).seen(str(first.event_id), 1), "of the wrong type")
+    make_relay(engine, [], max_attempts=1)
+    env = {"ZZOL_DATABASE_URL": database_url, "ZZOL_REDIS_URL": redis_server.url}
+    said = run_cli("dead-letters", "replay", "--all", "--outbox", "--yes", "--wait", "1m", **env).err
+    assert f"dead letter {second.event_id} was held back behind event {first.event_id}" in said
+    (held,) = [line for line in run_cli("dead-letters", "list", **env).out.splitlines() if "(held back)" in line]
+    assert str(second.event_id) in held
+    assert admin.get("/dead-letters").text.count(">held back<") == 1

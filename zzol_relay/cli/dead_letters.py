@@ -478,10 +478,7 @@ def _fields(letter: OutboxRecord | ConsumerDeadLetter, payload: bool = False) ->
 
 
 def _row(letter: OutboxRecord | ConsumerDeadLetter, kinds: Kinds, tried: Mapping[int, Attempts]) -> tuple[object, ...]:
-    if isinstance(letter, OutboxRecord):
-        attempts = Attempts(letter.retry_count, letter.due_at, is_held=False)
-    else:
-        attempts = tried[letter.id]
+    attempts = Attempts.in_outbox(letter) if isinstance(letter, OutboxRecord) else tried[letter.id]
     mark = "(held back) " if attempts.is_held else ""
     if getattr(letter, "overtaken", False):
         mark = "(overtaken) "

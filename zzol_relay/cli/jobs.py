@@ -147,7 +147,9 @@ class _Waiter:
 
     def _report_held(self, job: Job) -> None:
         for item in self._results.items(job, Outcome.HELD, limit=_MAX_LISTED):
-            print_note(f"dead letter {item.letter_id} was held back {item.explanation}.")
+            # As an argument, the number of an outbox row would select a consumer's dead letter.
+            id = item.event_id if job.action == "replay" else item.letter_id
+            print_note(f"dead letter {id} was held back {item.explanation}.")
         print_note("to keep their channels' order, replay the held letters with --with-older.")
 
     def _report_stopped_consumers(self) -> None:

@@ -37,7 +37,7 @@ from zzol_relay.dead_letters.sql.failure_list import (
 from zzol_relay.dead_letters.sql.job_results import JobResults, PastAction
 from zzol_relay.dead_letters.sql.pending_replays import PendingReplayStore
 from zzol_relay.dead_letters.sql.resolved_list import LettersByStatus
-from zzol_relay.operations.advice import Advisor
+from zzol_relay.operations.advice import Advisor, Attempts
 from zzol_relay.operations.find import unquote_id
 from zzol_relay.operations.formatting import format_payload, parse_duration, parse_event_id, parse_number, parse_time
 from zzol_relay.operations.sql.find_events import Delivered
@@ -208,7 +208,7 @@ class ListPages:
         tabs = await fetch(self._count_tabs) if self._kind in _TABS else {}
         is_filtered = self._kind == CONSUMERS and (query.given or text) and not error
         elsewhere = [kind for kind in tabs if is_filtered and await fetch(self._matches_in, kind, text, query)]
-        attempts = {}
+        attempts = {each.id: Attempts.in_outbox(each) for each in page.letters if self._kind == EVENTS}
         if self._kind == CONSUMERS:
             attempts = await fetch((await fetch(read_advisor, self._site)).attempts, page.letters)
         queues = await fetch(self._site.parts.rate_queues) if self._kind in (RETRIES, QUEUED) else {}

@@ -31,6 +31,7 @@ from zzol_relay.dead_letters.sql.older_letters import OlderLetters, Selected
 from zzol_relay.dead_letters.sql.outbox_list import OutboxDeadLetterStore
 from zzol_relay.operations.compared_settings import consumers_that_apply_replays, rate_of
 from zzol_relay.operations.sql.retries import RetryStore
+from zzol_relay.outbox.records import OutboxRecord
 
 Which = Sequence[Any] | DeadLetterFilter
 
@@ -80,6 +81,11 @@ class Attempts(NamedTuple):
     number: int
     last_at: datetime
     is_held: bool
+
+    @classmethod
+    def in_outbox(cls, letter: OutboxRecord) -> Attempts:
+        """A replay starts counting again, so a letter that has come back without a failure was held back."""
+        return cls(letter.retry_count, letter.due_at, is_held=letter.replays > 0 and not letter.retry_count)
 
 
 class Advice(NamedTuple):
