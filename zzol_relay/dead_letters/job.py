@@ -153,6 +153,8 @@ class JobItem:
             return f"behind {self.other_actor}"
         if self.reason:
             return self.reason.explain(self.other_actor)
+        if self.other_actor.startswith(STOPPED_BY) and self.outcome is not Outcome.STOPPED:
+            return f"despite {self.other_actor}"
         return f"by {self.other_actor.removeprefix(STOPPED_BY)}" if self.other_actor else ""
 
 

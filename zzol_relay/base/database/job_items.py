@@ -21,7 +21,7 @@ from zzol_relay.base.database.tables import Tables
 
 
 class Outcome(enum.StrEnum):
-    """What became of a letter in a job. Every outcome except ``WAITING`` is final."""
+    """What became of a letter in a job. Every outcome except ``WAITING`` and ``STOPPED`` is final."""
 
     SUCCEEDED = "succeeded"
     FAILED = "failed"
@@ -36,7 +36,10 @@ class Outcome(enum.StrEnum):
     """The letter would have overtaken an older one. Release 2.0 must be able to read this outcome, so it is stored as
     ``DECLINED``, with the older letter in ``other_actor``."""
     STOPPED = "stopped"
-    """An operator took the replay out of the queue. It is stored like ``HELD``, with ``STOPPED_BY`` and the name."""
+    """An operator took the replay out of the queue. It is stored like ``HELD``, with ``STOPPED_BY`` and the name.
+
+    The item keeps its ``waits_for``, because a task's call may just have succeeded, and is then recorded all the same.
+    """
     SKIPPED = "skipped"
     UNKNOWN = "unknown"
     """The attempt is over, but its process stored no outcome, for example for lack of a grant."""
@@ -79,12 +82,17 @@ def end_waits(
     outcome: Outcome,
     *conditions: ColumnElement[bool],
     other_actor: str = "",
+    is_final: bool = True,
 ) -> None:
-    """Give the items that wait for these attempts their final outcome, in the caller's transaction."""
+    """Give the items that wait for these attempts their outcome, in the caller's transaction."""
     statement = _update_waiting(tables.job_item)
     if conditions:
         statement = statement.where(*conditions)
-    values = {"outcome": outcome.value, "waits_for": None} | ({"other_actor": other_actor} if other_actor else {})
+    values: dict[str, str | None] = {"outcome": outcome.value}
+    if is_final:
+        values["waits_for"] = None
+    if other_actor:
+        values["other_actor"] = other_actor
     try:
         for some in batched(attempts, MAX_KEYS):
             connection.execute(statement, {"attempts": list(some), **values})

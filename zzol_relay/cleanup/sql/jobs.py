@@ -13,7 +13,7 @@ from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.by_key import MAX_KEYS, delete_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now
-from zzol_relay.base.database.job_items import Outcome
+from zzol_relay.base.database.job_items import STOPPED_BY, Outcome
 
 NAMED_LETTERS = 1000
 """A job keeps the channel and event ID of this many letters for as long as it exists."""
@@ -43,7 +43,7 @@ class JobCleanup:
     def _merge_items(self) -> Iterator[int]:
         """After ``retention``, replace the items beyond ``NAMED_LETTERS`` with their totals."""
         c = self._t.c
-        can_merge = (c.position >= NAMED_LETTERS, c.letter_id.is_not(None), c.waits_for.is_(None))
+        can_merge = (c.position >= NAMED_LETTERS, c.letter_id.is_not(None), c.outcome != Outcome.WAITING.value)
         is_large = exists().where(c.job_id == self._jobs.c.id, *can_merge)
         for job_id in self._idle_for(self._settings.retention, is_large):
             for page in self._pages(job_id, *can_merge):
@@ -70,13 +70,14 @@ class JobCleanup:
         groups = defaultdict(list)
         for row in page:
             # Held letters name the letter that they were behind, which no longer matters once they are merged.
-            actor = bool(row.other_actor) if row.outcome == Outcome.DECLINED else row.other_actor
+            is_held = row.outcome == Outcome.DECLINED and row.other_actor and not row.other_actor.startswith(STOPPED_BY)
+            actor = None if is_held else row.other_actor
             groups[row.consumer, row.event_type, row.cause, row.outcome, row.reason, actor].append(row)
         merged = []
         for first, *others in groups.values():
             total = update(self._t).where(c.job_id == first.job_id, c.position == first.position)
             total = total.where(c.letter_id.is_not(None))
-            total = total.values(letters=1 + len(others), letter_id=None, event_id=None, channel=None)
+            total = total.values(letters=1 + len(others), letter_id=None, event_id=None, channel=None, waits_for=None)
             if connection.execute(total).rowcount:
                 merged += others
         return self._delete(merged, connection)

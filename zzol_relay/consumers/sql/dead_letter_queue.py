@@ -298,7 +298,8 @@ class DeadLetterQueue:
                 outcome = OF_INBOX_OUTCOME[outcomes[uuid.UUID(bytes=bytes(letter.event_id))]]
                 closed = update_by_key(t).values(status=_status_after(outcome), updated_at=utc_now())
                 connection.execute(closed.where(t.c.id == row_id))
-                end_waits(connection, self._db.tables, [consumer_replay(row_id, letter.replays)], outcome)
+                is_waiting = self._db.tables.job_item.c.outcome == Outcome.WAITING.value
+                end_waits(connection, self._db.tables, [consumer_replay(row_id, letter.replays)], outcome, is_waiting)
 
     def _finish_in_one_statement(self, connection: Connection, dead: Replay, outcome: Outcome) -> bool:
         """Close a dead letter, and give its job items their outcome. Return False if one statement can't do both."""

@@ -148,7 +148,7 @@ class JobResults:
         chosen = chosen.order_by(c.created_at.desc()).limit(_MAX_ACTIONS_PER_EVENT)
         try:
             rows = self._db.read("jobs", chosen)
-            if sum(self._end_abandoned(to_job(row), [row]) for row in rows if row.waits_for):
+            if sum(self._end_abandoned(to_job(row), [row]) for row in rows if row.outcome == Outcome.WAITING):
                 rows = self._db.read("jobs", chosen)
         except DBAPIError as error:
             # A read-only user can't end abandoned waits.

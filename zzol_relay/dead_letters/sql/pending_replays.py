@@ -59,7 +59,9 @@ class PendingReplayStore(ConsumerDeadLetterStore):
         postponed = {(name, bytes(id)) for name, id in connection.execute(retrying.where(f.status == RETRYING))}
         retries = [each for each in letters if each.event_id and (each.consumer, each.event_id.bytes) in postponed]
         self._end_retries(connection, retries, "dead")
-        end_waits(connection, tables, _attempts(letters), Outcome.DECLINED, other_actor=(STOPPED_BY + actor)[:128])
+        stopped_by = (STOPPED_BY + actor)[:128]
+        end_waits(connection, tables, _replays(letters), Outcome.DECLINED, other_actor=stopped_by, is_final=False)
+        end_waits(connection, tables, _retries(letters), Outcome.DECLINED, other_actor=stopped_by)
         if letters:
             detail = {"event_ids": event_ids, "ids": self._ids(letters)}
             write_audit(connection, tables, actor=actor, action="consumer-stop", affected=len(letters), detail=detail)
@@ -70,7 +72,8 @@ class PendingReplayStore(ConsumerDeadLetterStore):
     ) -> Sequence[Any]:
         letters = self._take(connection, letters, Status.DISCARDED, skips)
         self._end_retries(connection, letters, "discarded")
-        end_waits(connection, self._db.tables, _attempts(letters), Outcome.DISCARDED, other_actor=job.actor[:128])
+        attempts = [*_replays(letters), *_retries(letters)]
+        end_waits(connection, self._db.tables, attempts, Outcome.DISCARDED, other_actor=job.actor[:128])
         return letters
 
     def _take(
@@ -128,7 +131,9 @@ class PendingReplayStore(ConsumerDeadLetterStore):
         connection.execute(waiting.values(next_at=utc_now()))
 
 
-def _attempts(letters: Sequence[ConsumerDeadLetter]) -> list[str]:
-    """Name the attempts that jobs may be waiting for."""
-    retries = [next_retry(letter.consumer, letter.event_id.bytes) for letter in letters if letter.event_id]
-    return [*(consumer_replay(letter.id, letter.replays) for letter in letters), *retries]
+def _replays(letters: Sequence[ConsumerDeadLetter]) -> list[str]:
+    return [consumer_replay(letter.id, letter.replays) for letter in letters]
+
+
+def _retries(letters: Sequence[ConsumerDeadLetter]) -> list[str]:
+    return [next_retry(letter.consumer, letter.event_id.bytes) for letter in letters if letter.event_id]
