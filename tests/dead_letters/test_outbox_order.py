@@ -92,7 +92,7 @@ def test_a_later_replay_stays_behind_one_that_crashes_its_poller(policy, later, 
     assert column(engine, "SELECT status FROM zzol_outbox_event ORDER BY sequence") == ["DEAD_LETTER", later]
 
 
-@pytest.mark.parametrize("batch_rows", [1, 500])
+@pytest.mark.parametrize("batch_rows", [pytest.param(1, marks=pytest.mark.extended), 500])
 def test_a_replay_waits_for_an_earlier_one_beyond_finished_events(
     batch_rows, producer, make_worker, engine, redis_client
 ):
@@ -109,11 +109,11 @@ def test_a_replay_waits_for_an_earlier_one_beyond_finished_events(
     for sequence in (5, 3, 1, 5, 3, 5):
         execute(engine, "UPDATE zzol_outbox_event SET due_at = created_at WHERE sequence = :it", it=sequence)
         worker.run_once()
-    published = [(fields["sequence"], fields.get("prevsequence")) for _, fields in redis_client.xrange(KEY)]
-    assert [sequence for sequence, _ in published] == ["1", "3", "5"]
-    assert published[1:] == [("3", "2"), ("5", "4")]
+    assert [each.sequence for each in entries(redis_client)] == [1, 3, 5]
+    assert [int(fields["prevsequence"]) for _, fields in redis_client.xrange(KEY)[1:]] == [2, 4]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("max_attempts", [1, 10])
 def test_an_overtaken_replay_that_fails_holds_back_nothing(max_attempts, producer, make_worker, engine, redis_client):
     worker = make_worker(max_attempts=max_attempts, retry_delay=600, retry_delay_max=600)
@@ -138,7 +138,7 @@ def test_held_letters_use_up_no_limit(producer, engine):
 
 
 @ON_ONE_DATABASE
-@pytest.mark.extended
+@pytest.mark.release
 def test_a_held_replay_is_marked_and_named_by_its_event_id(
     producer, make_relay, engine, database_url, redis_server, redis_client, admin
 ):
