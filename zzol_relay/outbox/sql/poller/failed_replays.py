@@ -5,7 +5,7 @@ from __future__ import annotations
 import bisect
 import uuid
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from sqlalchemy import Connection, select, union_all
 
@@ -37,7 +37,7 @@ def link_replays(
     unlinked = [row for row in replays if row.prev_sequence and row.id not in waiting]
     if not unlinked:
         return {}
-    queued = _queued_replays(connection, tables, {row.event.channel for row in unlinked})
+    queued = _queued_replays(connection, tables, unlinked)
     queued |= {row.position: LOCKED_PREDECESSOR for row in replays}
     sequences = defaultdict(list)
     for channel, sequence in sorted(queued):
@@ -52,9 +52,9 @@ def link_replays(
 
 
 def _queued_replays(
-    connection: Connection, tables: Tables, channels: Collection[str]
+    connection: Connection, tables: Tables, rows: Sequence[OutgoingEvent]
 ) -> dict[ChannelPosition, Predecessor]:
-    """Return the unpublished replays of these channels that can still be applied in order.
+    """Return the unpublished replays that may precede these rows, and can still be applied in order.
 
     Searching the channels themselves would read all their published events. One statement covers both statuses, because
     another poller may move a row between them.
@@ -66,7 +66,9 @@ def _queued_replays(
     c = t.c
     about = (c.status, c.claim_token != UNCLAIMED, seconds_since(c.due_at), c.event_id)
     chosen = force_index(select(c.channel, c.sequence, *about), t, "PRIMARY").where(c.id == ids.c.id)
-    chosen = chosen.where(c.replays > 0, c.former_entry_ids.is_(None), c.channel.in_(channels))
+    # Within a channel, row numbers rise with the sequence numbers.
+    chosen = chosen.where(ids.c.id < max(row.id for row in rows), c.channel.in_({row.event.channel for row in rows}))
+    chosen = chosen.where(c.replays > 0, c.former_entry_ids.is_(None))
     found = connection.execute(chosen.where(~is_overtaken_anywhere(connection, tables, t)))
     return {
         (channel, sequence): Predecessor(Status(status), bool(owned), -float(since), uuid.UUID(bytes=bytes(event_id)))
