@@ -7,6 +7,7 @@ from tests.support.dead_letter_rows import add_dead_letters
 from tests.support.outbox import execute
 from zzol_relay.app.internals import process_of
 from zzol_relay.dead_letters.sql.older_letters import Selected
+from zzol_relay.operations.advice import Advisor
 
 pytestmark = pytest.mark.usefixtures("relay_tables")
 
@@ -28,3 +29,10 @@ def fetched(producer, engine):
 def test_a_replay_fetches_no_later_letters(producer, fetched):
     older = producer.consumer_dead_letters.store.older([Selected(2, "billing", "orders:A", 2)])
     assert (older.held, older.older, sum(fetched)) == ([2], [1], 1)
+
+
+def test_a_list_marks_held_letters_without_fetching_the_others(producer, fetched):
+    letters = producer.consumer_dead_letters.store.by_row_numbers([1, 2, 300])
+    attempts = Advisor(process_of(producer).database, producer.settings).attempts(letters)
+    assert [attempts[number].is_held for number in (1, 2, 300)] == [False, True, True]
+    assert max(fetched) == 3

@@ -169,10 +169,8 @@ class Advisor:
         found = self._retries.of_events([each.event_id for each in replayed if each.event_id]) if replayed else []
         failures = {(each.consumer, each.event_id): each for each in found}
         selection = [Selected(each.id, each.consumer, each.channel, each.sequence) for each in replayed]
-        # Listed letters hold back each other too, so present each as a row that isn't in the list.
-        strangers = [each._replace(id=-each.id) for each in selection]
         unordered = self._unordered(self._letters, self._histories(self._letters, [each.id for each in replayed]))
-        held = {-number for number in self._older(self._letters, strangers, ()).held} - unordered
+        held = self._letters.held(each for each in selection if each.consumer not in self._applying) - unordered
         attempts = {each.id: Attempts(each.deliveries, each.updated_at, each.id in held) for each in letters}
         for each in replayed:
             if each.event_id and (failure := failures.get((each.consumer, each.event_id))):

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
-from sqlalchemy import ColumnElement, Connection, Row, case, func, select
+from sqlalchemy import ColumnElement, Connection, Row, Select, case, func, literal, select
 from sqlalchemy.exc import DBAPIError
 
 from zzol_relay.base.batches import batched
@@ -25,6 +25,7 @@ from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
 from zzol_relay.consumers.sql.dead_letter_queue import letter_columns, to_dead_letter
 from zzol_relay.dead_letters.job import Action, Job, Skip
 from zzol_relay.dead_letters.sql.failure_list import BATCH, FailureList, ListSchema
+from zzol_relay.dead_letters.sql.older_letters import Selected, find_older
 
 
 class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
@@ -88,14 +89,28 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
     def _is_overtaken(self, except_for: Collection[str]) -> ColumnElement[bool]:
         return is_overtaken(self._db.tables) & self._db.tables.inbox_dead_letter.c.consumer.not_in(except_for)
 
+    def held(self, letters: Iterable[Selected]) -> set[int]:
+        """Return the letters that an older one holds back, be it one of these. Fetches one row for each channel."""
+        return set(find_older(letters, self._first_in_order).held)
+
+    def _first_in_order(self, consumer: str, channels: Collection[str]) -> Iterable[Any]:
+        c = self._t.c
+        # No letter has the row number 0, so this one holds the others back even if it is selected too.
+        first = self._select_in_order(consumer, channels).with_only_columns(literal(0), c.channel, func.min(c.sequence))
+        return self._db.read("dead_letters", first.group_by(c.channel))
+
     def _still_in_order(self, consumer: str, channels: Mapping[str, Mapping[int, int]]) -> Iterable[Any]:
+        newest = max(max(sequences.values()) for sequences in channels.values())
+        older = self._select_in_order(consumer, channels).where(self._t.c.sequence < newest)
+        return self._db.read("dead_letters", older)
+
+    def _select_in_order(self, consumer: str, channels: Collection[str]) -> Select[Any]:
         c = self._t.c
         chosen = select(c.id, c.channel, c.sequence).where(c.consumer == consumer, c.channel.in_(channels))
         # A letter stays open if a republish applies its event, so it's not enough to leave out the overtaken ones.
         is_unapplied = c.sequence > func.coalesce(applied_in_channel(self._db.tables), 0)
-        newest = max(max(sequences.values()) for sequences in channels.values())
-        chosen = chosen.where(c.status == Status.DEAD_LETTER.value, is_unapplied, c.sequence < newest)
-        return self._db.read("dead_letters", force_index(chosen, self._t, f"ix_{self._t.name}_channel"))
+        chosen = chosen.where(c.status == Status.DEAD_LETTER.value, is_unapplied)
+        return force_index(chosen, self._t, f"ix_{self._t.name}_channel")
 
     def out_of_order(self, only_rows: Collection[int] | None) -> ConsumerDeadLetterStore:
         return _OutOfOrderReplays(self._db, self._settings, only_rows)
