@@ -99,7 +99,7 @@ class Scenarios:
 
     def test_direct_events(self):
         publish("room:A", "said", "json", latest="mark")
-        publish("room:A", "said", b"\xff")
+        publish("room:A", "said", bytearray(b"\xff"))
         assert [run_consumers(), run_consumers()] == [2, 0]
         assert notes() == ["said None", "heard json", "said None", "heard {'b64data': '/w=='}"]
 
