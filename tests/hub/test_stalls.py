@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -103,7 +104,38 @@ async def test_a_client_that_was_connecting_during_the_stall_gets_no_later_event
     eve = await player(served, "eve", channels=CHANNELS)
     await until(lambda: eve.pushes or "closed" in eve.reply)
     assert (eve.reply.get("closed"), eve.data) == (3010, [])
+    await stays.has("after")
     assert list((await player(served, "eve", channels=CHANNELS)).subs) == ["log:A"]
+
+
+@pytest.mark.regular
+async def test_inputs_that_were_sent_during_a_stall_wait_for_its_removals(backend):
+    inputs = []
+    served = await backend.serve(
+        kick_wait=30,
+        publish=lambda member, data: inputs.append((member.user, data)),
+        rpc=lambda client, method, data: inputs.append((client.user, data)),
+        send=lambda client, data: inputs.append((client.user, data)),
+    )
+    blocked, removed, leaves = [await player(served, user, channels=["room:A"]) for user in ("eve", "mal", "ann")]
+    commands = [{"publish": {"channel": "room:A", "data": 1}}, {"rpc": {"data": 2}}, {"send": {"data": 3}}]
+    lines = [json.dumps({"id": 100 + number} | each) for number, each in enumerate(commands)]
+
+    async def on_another_server():
+        caller = backend.relay.hub("room", "log", tokens=None)
+        await asyncio.gather(caller.block("eve"), caller.block("mal", "room:A"))
+        caller._registry.close()
+
+    # None of these calls yields to the event loop, so the hub reads the commands only after the stall.
+    for peer, message in ((blocked, lines), (removed, lines[:1]), (leaves, lines)):
+        await peer.websocket.send("\n".join(message))
+    with ThreadPoolExecutor() as thread:
+        thread.submit(asyncio.run, on_another_server()).result()
+    await leaves.websocket.close()
+    assert await blocked.closed() == 3503
+    await until(lambda: "permission_denied" in served.refused() or ("mal", 1) in inputs)
+    await until(lambda: len(inputs) >= 3)
+    assert sorted(inputs) == [("ann", 1), ("ann", 2), ("ann", 3)]
 
 
 async def test_a_call_waits_for_its_own_hub_although_that_looks_dead(backend, redis_client, monkeypatch):
@@ -164,6 +196,15 @@ async def test_a_second_stall_does_not_use_up_the_hold(guard, seconds):
         guard.on_heartbeat(time.monotonic(), is_written=True)
         await guard.recover(execute_pending)
     assert read
+
+
+async def test_stopping_ends_the_hold(guard):
+    guard.on_heartbeat(time.monotonic() - 2, is_written=True)
+    waiting = asyncio.create_task(guard.wait())
+    await asyncio.sleep(0)
+    assert not waiting.done()
+    guard.stop()
+    await until(waiting.done)
 
 
 async def test_a_heartbeat_that_hangs_is_no_stall(guard):

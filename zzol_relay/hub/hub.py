@@ -522,7 +522,9 @@ class Hub:
         self._clients[client.id] = client
         self._observe(HubConnected())
         try:
-            await Session(client, self._commands, self.limits, self._overload, self._observe, connect_fields).run()
+            await Session(
+                client, self._commands, self.limits, self._overload, self._stall, self._observe, connect_fields
+            ).run()
         except Exception:
             _log.exception("a session failed")
             client.close(CloseCode.SERVER_ERROR, "the server failed")

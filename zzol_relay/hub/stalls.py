@@ -1,4 +1,4 @@
-"""Hold a hub's writes to its clients after a stall, until it has executed the directives that it missed.
+"""Hold a hub's writes and its clients' inputs after a stall, until it has executed the directives that it missed.
 
 A kick doesn't wait for a hub whose heartbeat has expired. If that hub was only stalled, it wakes up to find both the
 directive and the events that were published after the kick had returned.
@@ -26,6 +26,7 @@ class StallGuard:
     """Tracks the hub's heartbeat. It holds nothing while the hub isn't running."""
 
     def __init__(self) -> None:
+        self._released = asyncio.Event()
         self.stop()
 
     def start(self) -> None:
@@ -39,6 +40,7 @@ class StallGuard:
         self._trusted_until = math.inf
         """When other hubs may give this one up, unless it has checked its directives since."""
         self._noticed = asyncio.Event()
+        self._released.set()
         self._released = asyncio.Event()
         self._flushes: dict[Callable[[], object], None] = {}
 

@@ -29,6 +29,7 @@ from zzol_relay.hub.commands.refusals import INPUTS, Closing, answer_to, closing
 from zzol_relay.hub.control.server_subscriptions import ConnectContinuation
 from zzol_relay.hub.limits import CommandLimiter, Limits
 from zzol_relay.hub.overload.watch import Overload
+from zzol_relay.hub.stalls import StallGuard
 from zzol_relay.hub.wire.codes import CloseCode, ErrorCode, RefusedError, name_of, try_again
 from zzol_relay.hub.wire.protocol import Command, Reply, Request, UnreadableCommand
 
@@ -51,6 +52,7 @@ class Session:
         commands: Commands,
         limits: Limits,
         overload: Overload,
+        stall: StallGuard,
         observe: Observer,
         connect_fields: Reply | None,
     ) -> None:
@@ -59,6 +61,7 @@ class Session:
         self._commands = commands
         self._limits = limits
         self._overload = overload
+        self._stall = stall
         self._observe = observe
         self._limiter = CommandLimiter(limits, time.monotonic())
         self._running: dict[asyncio.Task[None], tuple[str, str]] = {}
@@ -71,6 +74,8 @@ class Session:
         self._deferred_commands: list[Command] | None = None
         """The commands queued behind a running ``connect``, or None if no ``connect`` is running."""
         self._deferred_bytes = 0
+        self._held: list[Command] = []
+        """After a stall, an input and the commands behind it. They wait because the user may have been removed."""
         self._logged: tuple[tuple[str, type], ...] = ()
         self._task: asyncio.Task[Any] | None = None
         """The task serving the client, or None once the client has disconnected."""
@@ -81,8 +86,7 @@ class Session:
         self._task = asyncio.current_task()
         try:
             await client.connection.read(self._on_message)
-            publishing = [task for task, (name, _) in self._running.items() if name == "publish"]
-            if publishing:
+            while publishing := [task for task, (name, _) in self._running.items() if name == "publish"]:
                 # A client may publish and disconnect immediately. Keep its subscriptions until those commands finish,
                 # because publishing requires them.
                 await asyncio.wait(publishing)
@@ -146,7 +150,7 @@ class Session:
             return
 
         is_input = name in INPUTS
-        unanswered = len(self._running) + len(self._forwarded)
+        unanswered = len(self._running) + len(self._forwarded) + len(self._held)
         if not self._limiter.allows(is_input, unanswered, time.monotonic()):
             self._refuse_as_too_many(command, name)
             return
@@ -159,6 +163,36 @@ class Session:
                 client.reply({"id": command.id, "error": _OVERLOADED})
             return
 
+        if self._held or (is_input and client.connected and self._stall.is_holding()):
+            self._hold(command)
+        else:
+            self._dispatch(command, name, request)
+
+    def _hold(self, command: Command) -> None:
+        self._held.append(command)
+        if len(self._held) == 1:
+            task = start_task(self._dispatch_after_stall(), name="zzol-relay-hub-command")
+            # Count as a publication, so that the subscriptions outlast a client that disconnects meanwhile.
+            self._running[task] = "publish", ""
+            task.add_done_callback(self._running.pop)
+
+    async def _dispatch_after_stall(self) -> None:
+        await self._stall.wait()
+        held = self._held
+        self._held = []
+        self._resume(held, lambda command: self._dispatch(command, *command.request()))
+
+    def _resume(self, commands: list[Command], run: Callable[[Command], None]) -> None:
+        try:
+            for command in commands:
+                if not self._client.ignore_messages:
+                    run(command)
+        except Exception:
+            _log.exception("a session failed")
+            self._client.close(CloseCode.SERVER_ERROR, "the server failed")
+
+    def _dispatch(self, command: Command, name: str, request: Request) -> None:
+        client = self._client
         # A send has no reply, so it needs no ID. The Java SDK includes one anyway, but doesn't expect a reply.
         if name == "send" and client.connected:
             self._send(command, request)
@@ -251,13 +285,7 @@ class Session:
             close_if_late(self._client, self._limits)
         waiting = self._deferred_commands or []
         self._deferred_commands = None
-        try:
-            for command in waiting:
-                if not self._client.ignore_messages:
-                    self._on_command(command)
-        except Exception:
-            _log.exception("a session failed")
-            self._client.close(CloseCode.SERVER_ERROR, "the server failed")
+        self._resume(waiting, self._on_command)
         if self._deferred_commands is None:
             self._deferred_bytes = 0
 
