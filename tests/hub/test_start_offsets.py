@@ -3,6 +3,7 @@
 import contextlib
 import time
 from types import SimpleNamespace
+from unittest import mock
 
 import jwt
 import pytest
@@ -103,6 +104,18 @@ async def test_an_offset_that_cannot_be_enforced_is_an_error(backend, caplog, ch
         await served.hub.subscribe(channel, "eve", start_offset="2")
     assert (await (await player(served, "eve")).ask("subscribe", channel=channel))["code"] == 100
     assert message in caplog.text
+
+
+async def test_an_offset_beyond_a_restored_channel_leaves_out_only_that_channel(backend, caplog):
+    served = await backend.serve(rules=RULES)
+    token = TOKENS.issue("eve", channels=["room:A"])
+    # A restore leaves such a subscription in Redis.
+    with mock.patch("zzol_relay.hub.hub.check_start_offset_applies"):
+        await served.hub.subscribe(GUILD, "eve", start_offset=9)
+    eve = await served.open()
+    reply = await eve.ask("connect", token=token, subs={GUILD: {"recover": True, "offset": 0}})
+    assert list(reply.get("subs", reply)) == ["room:A"]
+    assert "could not be subscribed" in caplog.text
 
 
 async def test_from_the_subs_claim(backend, caplog):

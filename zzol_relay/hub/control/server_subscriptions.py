@@ -33,7 +33,7 @@ from zzol_relay.hub.clients.client import Client, Member, send_backlog
 from zzol_relay.hub.clients.membership import Membership
 from zzol_relay.hub.limits import Limits
 from zzol_relay.hub.redis.user_table import UserTable
-from zzol_relay.hub.rooms.positions import checked_start_offset
+from zzol_relay.hub.rooms.positions import BeyondEndError, checked_start_offset
 from zzol_relay.hub.rooms.rooms import Rooms
 from zzol_relay.hub.rooms.start import DIRECTIVE_FROM_START
 from zzol_relay.hub.rules import other_private_fields
@@ -350,6 +350,10 @@ class ServerSubscriptions:
                 else:
                     # Only skip the channel, because a token may list channels that only other hubs serve.
                     self._refused(error)
+            except BeyondEndError as error:
+                # A retry would fail too, and keep the client from its other channels.
+                _log.error("a client could not be subscribed", extra={"error": str(error)})
+                self._observe(HubRefused("internal"))
             except Exception as error:
                 failures.append(error)
 

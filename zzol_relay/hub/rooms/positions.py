@@ -36,6 +36,10 @@ class Moment(NamedTuple):
     head_entry: str = ""
 
 
+class BeyondEndError(ValueError):
+    """A ``start_offset`` is beyond the channel's last event, for example because the database was restored."""
+
+
 def checked_start_offset(offset: int) -> int:
     if type(offset) is not int or not 0 <= offset < 1 << 53:
         raise ValueError(f"start_offset must be a whole number, such as the offset from position(), not {offset!r}")
@@ -48,7 +52,7 @@ def check_start_offset_applies(offset: int, channel: str, last: int | None) -> N
     if last is None:
         raise ValueError(f"start_offset needs a durable stream, which {stream!r} is not")
     if offset > last:
-        raise ValueError(f"start_offset {offset} is beyond the last event ({last}) of a channel in {stream!r}")
+        raise BeyondEndError(f"start_offset {offset} is beyond the last event ({last}) of a channel in {stream!r}")
 
 
 def offset_of(entry_id: str) -> int:
