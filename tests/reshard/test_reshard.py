@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import re
 import uuid
+from itertools import chain
 from unittest import mock
 
 import pytest
@@ -20,6 +21,7 @@ from zzol_relay import ConfigurationError, Event, PausedError, ReshardError, Str
 from zzol_relay.base.deployment.sql.instances import InstanceStore
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.keys import shard_of, stream_keys
+from zzol_relay.recovery.losses.sql.verification import VerificationStore
 from zzol_relay.reshard import drafts
 from zzol_relay.reshard.redis.entry_mover import EntryMover
 from zzol_relay.reshard.redis.shards import ShardMover
@@ -219,7 +221,9 @@ def test_a_change_that_is_canceled_at_the_last_moment_exempts_nothing_from_repai
 
 @pytest.mark.extended
 def test_a_stream_with_many_rows_resumes_before_they_are_updated(make, engine, redis_client, monkeypatch):
-    monkeypatch.setattr("zzol_relay.reshard.moved_rows._MAX_PAGES_WHILE_PAUSED", 0)
+    monkeypatch.setattr("zzol_relay.reshard.moved_rows._MAX_PAGES_WHILE_PAUSED", 1)
+    published_in = VerificationStore.published_in
+    monkeypatch.setattr(VerificationStore, "published_in", lambda *arguments: chain(published_in(*arguments), [[]]))
     relay, pauses = make(3), []
     publish_to_all(relay, engine)
     with accident(ReshardStore, "relocate", 1, lambda: pauses.append(relay.pauses.list())):

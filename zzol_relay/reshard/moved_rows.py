@@ -6,7 +6,8 @@ That works only while the stream is paused, because new events would otherwise h
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import itertools
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 
 from zzol_relay.base.database.connections.connection import Database
@@ -14,14 +15,14 @@ from zzol_relay.base.deployment.sql.layouts import LayoutStore
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.keys import key_among, logical_stream
-from zzol_relay.recovery.losses.shard_state import BEGINNING, id_after, later
+from zzol_relay.recovery.losses.shard_state import BEGINNING, PublishedEntry, id_after, later
 from zzol_relay.recovery.losses.sql.verification import VerificationStore
 from zzol_relay.reshard.redis.shards import ShardMover, ShardView
 from zzol_relay.reshard.sql import ReshardStore
 
 _CLOCK_STEP = timedelta(minutes=1)
 _MAX_PAGES_WHILE_PAUSED = 20
-"""Unless Redis has lost entries, further rows are updated after the pause, which also blocks direct events."""
+"""Unless Redis has lost entries, a longer update follows the pause, which also blocks direct events."""
 
 
 def update_moved_rows(
@@ -59,10 +60,14 @@ def update_moved_rows(
     age = timedelta(milliseconds=now_ms - min(map(entry_order, bounds.values()))[0])
     changed = 0
     since = max(progress.now - age - _CLOCK_STEP, BEGINNING)
-    for number, page in enumerate(checks.published_in({stream: since}, progress.now)):
-        if paused_for and number >= _MAX_PAGES_WHILE_PAUSED and not lost:
+    pages: Iterable[list[PublishedEntry]] = checks.published_in({stream: since}, progress.now)
+    if paused_for and not lost:
+        pages = list(itertools.islice(pages, _MAX_PAGES_WHILE_PAUSED + 1))
+        if len(pages) > _MAX_PAGES_WHILE_PAUSED:
+            # Updating only some of the rows would prolong the pause, and unseal nothing.
+            pages = []
             waiting = []
-            break
+    for page in pages:
         rows = {
             row.id: row
             for row in page
