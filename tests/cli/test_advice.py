@@ -10,6 +10,8 @@ from tests.support.databases import TABLES
 from tests.support.dead_letter_commands import CONSUMERS, operator  # noqa: F401 - fixture
 from tests.support.outbox import add_consumer_dead_letter, column, execute
 from zzol_relay import DeadLetterFilter, Stream
+from zzol_relay.app.internals import process_of
+from zzol_relay.operations.advice import Advisor
 
 # ruff: noqa: F811
 
@@ -123,3 +125,16 @@ def test_the_idempotency_key_is_that_of_the_call(task, operator, cli_env):
     answer = run_cli("retries", "now", "--all", **cli_env)
     assert answer.out == "retried 2\n"
     assert f"the idempotency key {uuid.UUID(int=7)}" in answer.err
+
+
+def test_the_notes_on_a_discard_leave_out_the_retries_that_it_spares(task, sqlite_engine):
+    add_failure(sqlite_engine, 1, status="RETRYING", last_error="PausedError: paused", give_up_error="GiveUp")
+    add_failure(sqlite_engine, 2, status="RETRYING")
+    advisor = Advisor(process_of(task).database, task.settings)
+
+    def notes(which):
+        return " ".join(advisor.outlook(task.retries.store, "discard", which).notes)
+
+    assert "a refund has begun" not in notes(DeadLetterFilter())
+    assert f"the idempotency key {uuid.UUID(int=2)}" in notes(DeadLetterFilter())
+    assert "For 1 event, a refund has begun" in notes([each.id for each in task.retries.list()])

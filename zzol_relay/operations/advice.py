@@ -130,7 +130,7 @@ class Advisor:
         scan_limit: int | None = None,
     ) -> Outlook:
         """Describe an action on the first ``limit`` selected letters, which are among the first ``scan_limit``."""
-        rows = self._histories(store, which, scan_limit)
+        rows = self._histories(store, which, action, scan_limit)
         outlook = Outlook(self._notes(store, action, rows))
         if action == "replay":
             unordered = self._unordered(store, rows)
@@ -209,10 +209,12 @@ class Advisor:
     def _declarations(self, consumer: str) -> list[Any]:
         return [each.declared.consumers[consumer] for each in self._heartbeats if consumer in each.declared.consumers]
 
-    def _histories(self, store: FailureList[Any, Any], which: Which, scan_limit: int | None = None) -> list[Any]:
+    def _histories(
+        self, store: FailureList[Any, Any], which: Which, action: Action = "replay", scan_limit: int | None = None
+    ) -> list[Any]:
         if isinstance(store, OutboxDeadLetterStore):
             return []
-        return [row for row in store.call_histories(which, scan_limit=scan_limit) if row.consumer]
+        return [row for row in store.call_histories(action, which, scan_limit=scan_limit) if row.consumer]
 
     def _plan(self, store: FailureList[Any, Any], row: Any) -> Plan | str:
         """Return a key of ``_RUNS``."""

@@ -437,8 +437,10 @@ class FailureList(Generic[Letter, Id]):
         rows = (Selected(*row) for query in queries for row in self._db.read("dead_letters", query))
         return list(itertools.islice((row for row in rows if only_rows is None or row.id in only_rows), limit))
 
-    def call_histories(self, which: Sequence[Id] | DeadLetterFilter, *, scan_limit: int | None = None) -> Iterator[Any]:
-        """Yield the selected rows' ``consumer`` and call history, with the number of such ``letters``.
+    def call_histories(
+        self, action: Action, which: Sequence[Id] | DeadLetterFilter, *, scan_limit: int | None = None
+    ) -> Iterator[Any]:
+        """Yield the ``consumer`` and call history of the rows that an action selects, and how many such ``letters``.
 
         ``event_id`` and ``last_error`` are only meaningful for a single letter. A row whose consumer has decided to
         give up always comes alone, with its row ``number``. Needs a ``consumer`` column.
@@ -451,8 +453,9 @@ class FailureList(Generic[Letter, Id]):
         first: list[Any] = [func.min(each).label(each.name) for each in (f.give_up_error, c.last_error, c.event_id)]
         columns = (c.consumer, attempts, f.attempts_without_success, number, *first, func.count().label("letters"))
         joined = self._t.outerjoin(failure, (f.event_id == c.event_id) & (f.consumer == c.consumer))
+        movable = self._movable(action) if isinstance(which, DeadLetterFilter) else []
         for part in self._selections(which, scan_limit):
-            grouped = part.with_only_columns(*columns).select_from(joined).order_by(None)
+            grouped = part.with_only_columns(*columns).select_from(joined).where(*movable).order_by(None)
             grouped = grouped.group_by(c.consumer, f.attempts, f.attempts_without_success, "number")
             yield from self._db.read("dead_letters", grouped)
 
