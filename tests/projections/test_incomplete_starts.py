@@ -9,7 +9,7 @@ from sqlalchemy.exc import OperationalError
 from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import KEY, execute
 from tests.support.waiting import MAX_WAIT, until, wait_until
-from zzol_relay import ConfigurationError, Stream, stream_keys
+from zzol_relay import ConfigurationError, ReshardError, Stream, stream_keys
 from zzol_relay.projections import lost_states, shard
 from zzol_relay.projections.shard import ProjectionShard
 from zzol_relay.projections.sql.history import ProjectionHistory
@@ -116,6 +116,18 @@ async def test_an_older_snapshot_is_refused_until_that_loss_is_accepted(deploy, 
     await lose_two_of_three(here)
     pass_retention(here)
     await refusal(here, OLDER_DATA, **remedy)
+
+
+@pytest.mark.release
+async def test_resharding_does_not_make_an_older_snapshot_look_complete(deploy):
+    here = deploy(SHORT_LIVED)
+    await lose_two_of_three(here)
+    pass_retention(here)
+    here.settle()
+    with pytest.raises(ReshardError, match="the projection count:1 has not saved all events"):
+        await asyncio.to_thread(here.worker.reshard, "room", 2, timeout=0.01)
+    await count(here, **await refusal(here, OLDER_DATA))
+    assert await asyncio.to_thread(here.worker.reshard, "room", 2)
 
 
 @pytest.mark.extended

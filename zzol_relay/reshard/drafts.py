@@ -22,6 +22,7 @@ from zzol_relay.base.errors import ReshardError
 from zzol_relay.base.events.entry_ids import entry_order
 from zzol_relay.base.redis.connections.cluster import Servers
 from zzol_relay.base.redis.keys import key_among
+from zzol_relay.projections.sql.history import ProjectionHistory
 from zzol_relay.recovery.losses.shard_state import later
 from zzol_relay.recovery.losses.sql.verification import VerificationStore
 from zzol_relay.reshard.redis.entry_mover import EntryMover
@@ -102,6 +103,7 @@ class Drafts:
     ) -> None:
         self.begun = False
         self._change = change
+        self._database = database
         self._settings = settings
         self._check_for_losses = check_for_losses
         self._has_lost_offset = has_lost_offset
@@ -212,9 +214,11 @@ class Drafts:
     def _check_projections(self, old: Mapping[str, ShardView]) -> None:
         for name in self._projection_names(self._change.old):
             for key, view in old.items():
-                header, leased = self._redis.saved(key, name)
+                header, began, leased = self._redis.saved(key, name)
                 at_end = entry_order(header.position) >= entry_order(view.newest)
-                if not at_end or (leased and header.epoch != view.epoch):
+                if at_end and header.epoch != view.epoch:
+                    at_end = not leased and not self._has_lost_after(key, name, later(header.position, began))
+                if not at_end:
                     # Name only this stream's keys: other streams and deployments may have a projection of this name.
                     pattern = f"{key.rpartition(':')[0]}:*}}:projection:{name}"
                     raise _NotYetError(
@@ -222,6 +226,16 @@ class Drafts:
                         f" do so shortly. Otherwise, start it, or delete its keys ({pattern}) if that version is out"
                         " of use"
                     )
+
+    def _has_lost_after(self, key: str, projection: str, after: str) -> bool:
+        """Return whether recorded events followed a snapshot that is at the shard's end, and won't be resent.
+
+        The projection has to deal with that first, because its moved snapshot will look complete.
+        """
+        name, _, version = projection.rpartition(":")
+        history = ProjectionHistory(self._database, self._settings, name, int(version))
+        lost = (key, after, self._redis.lost_to(key), self._redis.now(key))
+        return any(history.unrepaired_entries(*lost)) or bool(history.witnesses_without_rows(*lost))
 
     def _check_subscriptions(self, old: Mapping[str, ShardView], running: Sequence[Instance]) -> None:
         stream = self._change.stream

@@ -109,16 +109,7 @@ class ProjectionStore:
         fields = {name.decode(): value for name, value in zip(reply[::2], reply[1::2], strict=True)}
         check_format(fields.get("format"), key=shard + self._suffix)
         states = {name.removeprefix("state:"): value for name, value in fields.items() if name.startswith("state:")}
-        header = _header(fields.get("snapshot"))
-        metadata = (
-            msgspec.json.decode(fields["notes"], type=SnapshotMetadata)
-            if "notes" in fields
-            else SnapshotMetadata(header)
-        )
-        if metadata.header != header:
-            # The metadata belongs to an earlier snapshot.
-            metadata = SnapshotMetadata(header)
-        return metadata, states
+        return metadata_of(fields.get("snapshot"), fields.get("notes")), states
 
     async def header(self, shard: str) -> Header:
         ((header, mark),) = await self._client(shard).execute(("HMGET", shard + self._suffix, "snapshot", "format"))
@@ -195,5 +186,13 @@ class ProjectionStore:
         return self._clients[name]
 
 
-def _header(raw: bytes | None) -> Header:
+def metadata_of(snapshot: bytes | str | None, notes: bytes | str | None) -> SnapshotMetadata:
+    """Decode these two fields of a snapshot's hash. Notes that belong to an earlier snapshot are ignored."""
+    header = _header(snapshot)
+    if notes and (metadata := msgspec.json.decode(notes, type=SnapshotMetadata)).header == header:
+        return metadata
+    return SnapshotMetadata(header)
+
+
+def _header(raw: bytes | str | None) -> Header:
     return msgspec.json.decode(raw, type=Header) if raw else Header()

@@ -21,7 +21,7 @@ from zzol_relay.base.redis.formats import check_format
 from zzol_relay.base.redis.info import group_infos
 from zzol_relay.base.redis.keys import ShardKeys
 from zzol_relay.base.redis.scripts import read_script
-from zzol_relay.projections.redis.store import Header
+from zzol_relay.projections.redis.store import Header, metadata_of
 
 _FIND_MOVED = read_script(__package__, "find_moved.lua")
 _RESHARD = read_script(__package__, "reshard.lua")
@@ -85,9 +85,13 @@ class ShardView(NamedTuple):
 
 
 class SnapshotInfo(NamedTuple):
-    """A projection's snapshot header in one shard. ``running`` is True if a process holds the projection's lease."""
+    """A projection's snapshot in one shard, and the entry ID at which its epoch ``began``, if that is known.
+
+    ``running`` is True if a process holds the projection's lease.
+    """
 
     header: Header
+    began: str
     running: bool
 
 
@@ -155,6 +159,11 @@ class ShardMover(Fences):
         lost_at_ms = entry_order(lost_to)[0]
         return (self.now(key) - lost_at_ms) / 1000
 
+    def lost_to(self, key: str) -> str:
+        """Return the entry ID up to which the shard may have lost entries."""
+        (lost_to,) = self.ask(key, ("HGET", ShardKeys(key).shard, "lost_to"))
+        return lost_to or "0-0"
+
     def watermarks(self, key: str, groups: Collection[str]) -> dict[str, str]:
         """Return the encoded commit watermark of each of these consumer groups that has one."""
         if not groups:
@@ -196,10 +205,11 @@ class ShardMover(Fences):
 
     def saved(self, key: str, projection: str) -> SnapshotInfo:
         name = key + _PROJECTION + projection
-        ((header, ends, mark),) = self.ask(key, ("HMGET", name, "snapshot", "ends", "format"))
+        ((header, notes, ends, mark),) = self.ask(key, ("HMGET", name, "snapshot", "notes", "ends", "format"))
         check_format(mark, key=name)
         running = ends is not None and int(ends) > self.now(key)
-        return SnapshotInfo(msgspec.json.decode(header, type=Header) if header else Header(), running)
+        metadata = metadata_of(header, notes)
+        return SnapshotInfo(metadata.header, metadata.began, running)
 
     def states(self, key: str, projection: str) -> dict[str, str]:
         """Return the projection's saved states in this shard, by channel key."""
