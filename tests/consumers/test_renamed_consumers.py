@@ -13,8 +13,10 @@ from tests.support.databases import ON_ONE_DATABASE
 from tests.support.outbox import execute
 from tests.support.waiting import wait_until
 from zzol_relay import InboundEvent
+from zzol_relay.app.internals import process_of
 from zzol_relay.consumers.announcer import declaration_of
 from zzol_relay.consumers.consumer import Consumer
+from zzol_relay.consumers.consumers import Consumers
 from zzol_relay.consumers.group_creation import GroupCreation
 from zzol_relay.consumers.targets import Handler
 
@@ -88,6 +90,18 @@ def test_a_handler_does_not_start_under_a_new_name(here, engine, refusals, old, 
     renamed = start(here, "invoices", start=choice)
     assert_stays_refused(here, refusals)
     wait_until(lambda: any("has read the stream orders as billing" in each.problem for each in renamed.diagnose()))
+
+
+@pytest.mark.extended
+def test_a_new_name_stays_refused_when_it_learns_the_real_number_of_shards(here, refusals, monkeypatch):
+    here.finish()
+    here.old.stop()
+    with monkeypatch.context() as outdated:
+        outdated.setattr(Consumers, "_shards", lambda self, consumer: 2)
+        consumers = process_of(start(here, "invoices")).consumers
+        wait_until(lambda: any(refusals))
+    wait_until(lambda: [runner.keys for runner in consumers.runners] == [(KEY,)])
+    assert_stays_refused(here, refusals)
 
 
 def test_the_new_name_takes_over_in_a_pause_once_the_old_one_has_caught_up(here, effects, refusals):
