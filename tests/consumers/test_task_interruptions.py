@@ -299,6 +299,26 @@ def test_a_failed_call_is_not_repeated_while_its_outcome_cannot_be_stored(
     assert service.of(None) == [1]
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("error", [ValueError("a bug"), RejectedError("no")], ids=["dead", "rejected"])
+def test_a_failed_replay_is_not_repeated_while_its_outcome_cannot_be_stored(error, start_task, service, engine):
+    read_only = "SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1290, MESSAGE_TEXT = 'running with the --read-only option'"
+    add_replays(engine, [("A", 1)])
+    execute(engine, f"CREATE TRIGGER refuse BEFORE UPDATE ON zzol_inbox_dead_letter FOR EACH ROW {read_only}")
+    service.errors = {1: 100 * [error]}
+    relay = start_task(settings={"reconnect_delay": 0.01, "reconnect_delay_max": 0.02})
+    wait_until(lambda: service.calls and len(relay.facts.of(LoopFailed)) > 1)
+    execute(engine, "DROP TRIGGER refuse")
+    wait_until(lambda: column(engine, "SELECT status FROM zzol_inbox_dead_letter") != ["PENDING"])
+    assert service.of("A") == [1]
+    if isinstance(error, ValueError):
+        service.errors.clear()
+        (letter,) = relay.consumer_dead_letters.list()
+        relay.consumer_dead_letters.replay([letter.id])
+        wait_until(lambda: inbox(engine) == {"applied": 1})
+        assert service.of("A") == [1, 1]
+
+
 def test_a_call_is_not_repeated_while_its_record_fails(start_task, service, engine, redis_client):
     execute(engine, "CREATE TRIGGER refuse BEFORE INSERT ON zzol_inbox_event FOR EACH ROW SIGNAL SQLSTATE '45000'")
     for channel in "AB":

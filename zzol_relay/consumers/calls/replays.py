@@ -88,6 +88,7 @@ class CallReplays:
             is_rejected = await self._inbox.run(functools.partial(self._find, turn, attempt))
             if is_rejected:
                 attempt.committed = attempt.locked
+                turn.after_stored_failure()
             elif attempt.locked and attempt.failed is None:
                 await self._replay(ReplayCall(attempt.locked[0], turn, attempt, connection))
         except LaneHeldError as error:

@@ -71,6 +71,8 @@ class Turn:
     """See ``ReplayLanes.move_on``."""
     rejected: dict[int, str] = dataclasses.field(default_factory=dict)
     """By dead letter ID, the reason of a rejection that only has to be recorded."""
+    after_stored_failure: Callable[[], None] = lambda: None
+    """Set by a task, which keeps the error of its call until the rejection or the dead letter is stored."""
 
 
 class ReplayAttempts(Protocol):

@@ -170,9 +170,7 @@ class TaskExecution(CallExecution):
     async def _after_failed_call(self, batch: LaneBatch, error: Exception) -> LaneResult:
         result = await self.policy.after_failure(batch, error, is_from_call=True)
         is_settled = result.handled or result.failure_kind in (FailureKind.FAILED, FailureKind.ASKED_TO_WAIT)
-        # The call has used its attempt, so the next try only stores the outcome. GiveUp is asked for again, because
-        # another process may pay meanwhile.
-        if not is_settled and not isinstance(error, GiveUp):
+        if not is_settled:
             self.results.remember_error(batch.entries[0], error)
         if result.failure_kind is FailureKind.OUTAGE_FOR_ALL:
             self.inbox.has_write_failed = True
@@ -185,8 +183,7 @@ class TaskExecution(CallExecution):
             if is_valid and remembered.error is None:
                 return remembered.value
             self.results.forget(received)
-            is_same_entry = remembered.received.id == received.id and not received.is_replay
-            if is_valid and is_same_entry and remembered.error is not None:
+            if is_valid and remembered.is_attempt_of(received) and remembered.error is not None:
                 raise remembered.error
         self.results.call_begins(received)
         try:
@@ -289,6 +286,8 @@ class TaskExecution(CallExecution):
             else:
                 attempt.fail(dead, error)
                 attempt.is_from_call = True
+                self.results.remember_error(received, error)
+                replay.turn.after_stored_failure = functools.partial(self.results.forget, received)
             return
         try:
             await self._record_replay(replay, event, value)

@@ -12,6 +12,8 @@ import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from zzol_relay.base.errors import GiveUp
+from zzol_relay.base.retry_policy import RetryLater
 from zzol_relay.consumers.redis.group import Received
 
 _MIN_PRUNED_RESULTS = 1000
@@ -26,6 +28,12 @@ class Remembered(NamedTuple):
     value: Any
     error: Exception | None = None
     """Set instead of ``value`` if the call has failed for good, but its rejection or dead letter isn't stored yet."""
+
+    def is_attempt_of(self, received: Received) -> bool:
+        """Return False for a copy of the event, and for an operator's later replay of it."""
+        own = self.received
+        is_same_entry = (own.id, own.is_replay) == (received.id, received.is_replay)
+        return is_same_entry and (not own.is_replay or own.deliveries == received.deliveries)
 
 
 class UnrecordedResults:
@@ -80,7 +88,10 @@ class UnrecordedResults:
         self._add(Remembered(received, value))
 
     def remember_error(self, received: Received, error: Exception) -> None:
-        self._add(Remembered(received, None, error))
+        """Keep the error of a call that has used its attempt, so that the next try only stores the outcome."""
+        # GiveUp is asked for again, because another process may pay meanwhile.
+        if not isinstance(error, GiveUp | RetryLater):
+            self._add(Remembered(received, None, error))
 
     def _add(self, remembered: Remembered) -> None:
         if len(self._results) >= self._prune_at:
