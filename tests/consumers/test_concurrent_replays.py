@@ -268,6 +268,47 @@ def test_replays_that_ran_during_a_crash_run_alone(declare, engine, start_consum
 
 
 @ON_ONE_DATABASE
+@pytest.mark.extended
+@pytest.mark.parametrize("suspect", ["hung", "second"])
+def test_running_alone_does_not_wait_for_a_hung_replay(
+    suspect, engine, start_consumer, effects, redis_client, monkeypatch
+):
+    monkeypatch.setattr(replay_scheduler, "_POLL_SECONDS", 0.05)
+    monkeypatch.setattr(replay_lanes, "ISOLATION_SECONDS", 0.1)
+    has_begun = threading.Event()
+    may_end = threading.Event()
+    isolated = []
+    isolate = replay_lanes.ReplayLanes.isolate
+    monkeypatch.setattr(replay_lanes.ReplayLanes, "isolate", lambda *both: isolated.append(isolate(*both)))
+
+    def handler(session, event):
+        if event.key == "hung":
+            has_begun.set()
+            assert may_end.wait(2 * MAX_WAIT)
+        write(session, event)
+
+    def replay(key):
+        execute(engine, f"UPDATE zzol_inbox_dead_letter SET status = 'PENDING' WHERE id = {ids[key]}")
+
+    keys = ["hung", "second", "third"]
+    add_replays(engine, [(key, 1) for key in keys])
+    ids = dict(zip(keys, column(engine, "SELECT id FROM zzol_inbox_dead_letter ORDER BY id"), strict=True))
+    execute(engine, "UPDATE zzol_inbox_dead_letter SET status = 'DEAD_LETTER'")
+    redis_client.hset(f"{KEY}:group:billing:replay:{ids[suspect]}-1", "crashed", 1)
+    replay("hung")
+    start_consumer(handler)
+    try:
+        assert has_begun.wait(MAX_WAIT)
+        replay("second")
+        wait_until(lambda: isolated)
+        replay("third")
+        wait_until(lambda: statuses(engine) == ["PENDING", "DONE", "DONE"])
+    finally:
+        may_end.set()
+    effects.wait_for(3)
+
+
+@ON_ONE_DATABASE
 def test_replays_that_deadlock_each_other_both_succeed(engine, start_consumer, effects):
     execute(engine, "CREATE TABLE account (name CHAR(1) PRIMARY KEY, balance INT)")
     execute(engine, "INSERT INTO account VALUES ('A', 0), ('B', 0)")

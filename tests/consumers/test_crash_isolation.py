@@ -49,7 +49,7 @@ def test_a_crash_would_cost_only_one_suspect_of_all_consumers_an_attempt(make_re
 def test_a_suspect_that_hangs_blocks_the_others_only_until_a_timeout(
     start_consumer, redis_client, effects, monkeypatch
 ):
-    monkeypatch.setattr("zzol_relay.consumers.scheduling.crash_isolation._LOCK_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr("zzol_relay.consumers.scheduling.crash_isolation.ISOLATION_SECONDS", 0.05)
     after_two_crashes(redis_client, "ABC")
     may_end = threading.Event()
 

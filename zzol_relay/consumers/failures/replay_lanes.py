@@ -6,10 +6,12 @@ import dataclasses
 import heapq
 import itertools
 import threading
+import time
 from collections import deque
 from collections.abc import Iterable, Sequence
 
 from zzol_relay.consumers.failures.replay_queue import ReplayQueue
+from zzol_relay.consumers.scheduling.crash_isolation import ISOLATION_SECONDS
 from zzol_relay.consumers.sql.dead_letter_queue import PendingReplay
 
 _READ_AHEAD = 1000
@@ -24,7 +26,7 @@ _MAX_SUSPECTS = 1000
 class ReplayBatch:
     """The replays for one transaction, lane by lane, or none once the batch is released.
 
-    If ``is_alone`` is True, no other replay runs at the same time.
+    If ``is_alone`` is True, no other replay runs at the same time, unless one of them hangs.
     """
 
     replays: Sequence[PendingReplay]
@@ -45,7 +47,9 @@ class ReplayLanes:
         self._size = 0
         self._free: list[tuple[int, str]] = []
         """A heap of the lanes that no batch occupies, by the ID of their first replay."""
-        self._is_running_alone = False
+        self._hangs_at: dict[str, float] = {}
+        """For each occupied lane, the time from which its batch counts as hung, and no longer keeps others waiting."""
+        self._lane_alone: str | None = None
         self._unshared: set[int] = set()
         self._suspects: deque[int] = deque(maxlen=_MAX_SUSPECTS)
 
@@ -78,12 +82,14 @@ class ReplayLanes:
     def take(self, size: int) -> ReplayBatch | None:
         """Return up to ``size`` replays from the free lanes with the oldest ones. Occupy those until ``release``."""
         with self._lock:
-            if self._is_running_alone or not self._free:
+            if not self._free or (self._lane_alone is not None and not self._hangs(self._lane_alone)):
                 return None
-            first_id, _ = self._free[0]
+            first_id, first_lane = self._free[0]
             if first_id in self._suspects:
-                self._is_running_alone = len(self._free) == len(self._lanes)
-                return ReplayBatch([self._occupy()[0]], is_alone=True) if self._is_running_alone else None
+                if not all(map(self._hangs, self._hangs_at)):
+                    return None
+                self._lane_alone = first_lane
+                return ReplayBatch([self._occupy()[0]], is_alone=True)
             if first_id in self._unshared:
                 return ReplayBatch([self._occupy()[0]])
             replays: list[PendingReplay] = []
@@ -133,12 +139,17 @@ class ReplayLanes:
 
     def _occupy(self) -> deque[PendingReplay]:
         _, lane = heapq.heappop(self._free)
+        self._hangs_at[lane] = time.monotonic() + ISOLATION_SECONDS
         return self._lanes[lane]
 
+    def _hangs(self, lane: str) -> bool:
+        return time.monotonic() >= self._hangs_at[lane]
+
     def _release(self, batch: ReplayBatch) -> None:
-        if batch.is_alone:
-            self._is_running_alone = False
         for lane in {each.lane for each in batch.replays}:
+            del self._hangs_at[lane]
+            if lane == self._lane_alone:
+                self._lane_alone = None
             replays = self._lanes[lane]
             while replays and not self._queue.admits(replays[0]):
                 self._drop_first(replays)

@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
-_LOCK_TIMEOUT_SECONDS = 30.0
+ISOLATION_SECONDS = 30.0
 """A suspect that hangs loses the lock after this time. Its handler keeps running."""
 
 
@@ -29,6 +29,6 @@ class CrashIsolation:
         # The ExitStack releases the lock exactly once: on timeout or at the end of the block, whichever comes first.
         with contextlib.ExitStack() as lease:
             lease.callback(self._lock.release)
-            timer = asyncio.get_running_loop().call_later(_LOCK_TIMEOUT_SECONDS, lease.close)
+            timer = asyncio.get_running_loop().call_later(ISOLATION_SECONDS, lease.close)
             lease.callback(timer.cancel)
             yield
