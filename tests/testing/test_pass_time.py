@@ -185,6 +185,25 @@ def test_timers_recurring_events_and_retries_share_one_clock_across_calls(relay,
     assert (handled, seen) == (["flaky", "reset", "flaky", "late"], [1, 2, 2, 4])
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("source", ["test clock", "real clock"])
+async def test_a_retry_can_wait_for_a_time(relay, schedule, source):
+    calls = []
+
+    @relay.consumer("all", stream="room")
+    def handle(session, event):
+        calls.append(relay.now())
+        if len(calls) == 1:
+            now = relay.now() if source == "test clock" else datetime.now(UTC)
+            raise RetryLater(after=now + timedelta(minutes=30))
+
+    set_time(relay, datetime.now(UTC) + timedelta(days=1000))
+    relay.now()
+    schedule(60, "flaky")
+    await pass_time(relay, "2h", timeout=TIMEOUT)
+    assert (calls[1] - calls[0]).total_seconds() == pytest.approx(30 * 60, abs=60)
+
+
 async def test_a_test_can_set_the_clock(relay):
     relay.recurring("room:year", "reset", cron="@yearly")
     set_time(relay, datetime(1999, 12, 31, 23, 59, tzinfo=UTC))

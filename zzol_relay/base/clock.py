@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 import uuid
 from datetime import UTC, datetime, timedelta
 
@@ -37,6 +38,10 @@ class Clock:
 
     def note_timer(self, event_id: uuid.UUID, at: datetime | timedelta, now: datetime) -> None:
         """Take note of a timer that the database has accepted."""
+
+    def seconds_until(self, timestamp: float) -> float:
+        """Return how far away a Unix time is, whether the application or another service has chosen it."""
+        return timestamp - time.time()
 
     def to_real_time(self, timestamp: float) -> float:
         """Convert one of the application's Unix times to the real time that is equally far away."""

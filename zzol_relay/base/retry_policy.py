@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import time
 from datetime import datetime, timedelta
+from typing import Any
 
+from zzol_relay.base.clock import Clock
 from zzol_relay.base.config.parsing.times import Duration, http_date, to_timeout, to_timestamp
 from zzol_relay.base.errors import RelayError, reduce_without_constructor
 
@@ -26,7 +28,10 @@ class RetryLater(RelayError):  # noqa: N818 - a request, not a mistake
     """
 
     def __init__(self, reason: str = "", *, after: float | str | timedelta | datetime) -> None:
-        seconds = _seconds_until("RetryLater: after", after)
+        name = "RetryLater: after"
+        self._timestamp = _timestamp_of(name, after)
+        delay: Any = after if self._timestamp is None else self._timestamp - time.time()
+        seconds = to_timeout(name, delay)
         super().__init__(reason or "the handler has asked to wait")
         self.reason = reason
         self.after = min(seconds, _MAX_RETRY_DELAY_SECONDS)
@@ -34,12 +39,17 @@ class RetryLater(RelayError):  # noqa: N818 - a request, not a mistake
     __reduce__ = reduce_without_constructor
 
 
-def _seconds_until(name: str, after: Duration | datetime) -> float:
+def _timestamp_of(name: str, after: Duration | datetime) -> float | None:
     if isinstance(after, datetime):
-        after = to_timestamp(name, after) - time.time()
-    elif isinstance(after, str) and (date := http_date(after)) is not None:
-        after = date - time.time()
-    return to_timeout(name, after)
+        return to_timestamp(name, after)
+    return http_date(after) if isinstance(after, str) else None
+
+
+def requested_delay(error: RetryLater, clock: Clock) -> float:
+    """Return the seconds until the retry, which are negative if its time has passed on ``clock``."""
+    if error._timestamp is None:
+        return error.after
+    return min(clock.seconds_until(error._timestamp), _MAX_RETRY_DELAY_SECONDS)
 
 
 def backoff(failures: int, jitter: float, *, base: float, cap: float) -> float:

@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Callable, Mapping
 
 from zzol_relay.base.background.supervisor import Supervisor
+from zzol_relay.base.clock import Clock
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.own.outage_tracker import OutageTracker
 from zzol_relay.base.reporting.history_counts import FailureTally
@@ -50,3 +51,4 @@ class ConsumerContext:
     ignored: IgnoredEntries = dataclasses.field(default_factory=IgnoredEntries)
     supervisor: Supervisor = dataclasses.field(default_factory=Supervisor)
     failures: FailureTally = dataclasses.field(default_factory=FailureTally)
+    clock: Callable[[], Clock] = Clock

@@ -103,6 +103,11 @@ class SimulatedClock(Clock):
             at = now + at
         self.due_times[event_id.bytes] = at.astimezone(UTC)
 
+    def seconds_until(self, timestamp: float) -> float:
+        delay = timestamp - self.moment.timestamp()
+        is_real = self.is_real or delay < -_MAX_LAG.total_seconds()
+        return super().seconds_until(timestamp) if is_real else delay
+
     def to_real_time(self, timestamp: float) -> float:
         delay = timestamp - self.moment.timestamp()
         if delay < -_MAX_LAG.total_seconds():

@@ -26,7 +26,7 @@ from zzol_relay.base.errors import GiveUp, InvalidEventError, PausedError, Rejec
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting.history_counts import UNFINISHED, cause_of
 from zzol_relay.base.reporting.tracebacks import redacting_exc_info
-from zzol_relay.base.retry_policy import RetryLater, backoff, is_last_attempt
+from zzol_relay.base.retry_policy import RetryLater, backoff, is_last_attempt, requested_delay
 from zzol_relay.base.telemetry import ConsumerDeadLettered, ConsumerHandled
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.failures.failure_recorder import FailureRecorder
@@ -87,6 +87,7 @@ class FailurePolicy:
         self._settings = context.settings
         self._observe = context.observe
         self._failures = context.failures
+        self._clock = context.clock
         self._in_transaction = in_transaction
         self._is_sqlite = is_sqlite
         self._callback = callback
@@ -334,7 +335,7 @@ class FailurePolicy:
         received = entry_from_dead_letter(dead)
         reason = ""
         if isinstance(error, RetryLater):
-            delay = _delay_for(error)
+            delay = self._delay_for(error)
             reason = self.recorder.text(received, error)
             await self.recorder.record(received, error, delay)
         elif has_begun and is_unavailable(error):
@@ -362,7 +363,7 @@ class FailurePolicy:
 
     async def _wait(self, batch: LaneBatch, error: RetryLater) -> LaneResult:
         (received,) = batch.entries
-        delay = _delay_for(error)
+        delay = self._delay_for(error)
         if not await self.recorder.record(received, error, delay):
             # An operator has discarded the event. Retry soon, so that the next transaction sees that in the inbox.
             delay = _MIN_DELAY_SECONDS
@@ -435,6 +436,5 @@ class FailurePolicy:
             await self.recorder.record(received, error, _BLOCKED_RETRY_SECONDS)
         return LaneResult(batch, alone=True, retry_in=_BLOCKED_RETRY_SECONDS)
 
-
-def _delay_for(error: RetryLater) -> float:
-    return max(error.after, _MIN_DELAY_SECONDS)
+    def _delay_for(self, error: RetryLater) -> float:
+        return max(requested_delay(error, self._clock()), _MIN_DELAY_SECONDS)
