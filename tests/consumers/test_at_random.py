@@ -240,13 +240,16 @@ def trim(client, count):
         client.xtrim(key, maxlen=kept, approximate=False)
 
 
+def wait_for_count(count, total):
+    """Only a stall ends the wait early, since tiny buffers are slow. The next comparison then shows what is missing."""
+    with contextlib.suppress(AssertionError):
+        while (so_far := count()) < total:
+            wait_until(lambda so_far=so_far: count() > so_far)
+
+
 def assert_effects(effects, model, expected):
     """Wait for as many rows as expected, and compare them."""
-    total = sum(map(len, expected.values()))
-    # Only a stall ends the wait, since tiny buffers are slow. The comparison then shows what is missing.
-    with contextlib.suppress(AssertionError):
-        while (count := effects.count()) < total:
-            wait_until(lambda count=count: effects.count() > count)
+    wait_for_count(effects.count, sum(map(len, expected.values())))
     rows = effects.all()
     for key, numbers in expected.items():
         applied = [number for channel, number in rows if channel == key]
@@ -363,7 +366,7 @@ def play(scenario, handler, producer, start_process, restart, effects, redis_cli
 
     assert_effects(effects, model, {key: channel.applied for key, channel in model.items()})
     dead_letters = sorted(id_of(number) for channel in model.values() for number in channel.dead_letters)
-    wait_until(lambda: letters.count() >= len(dead_letters))
+    wait_for_count(letters.count, len(dead_letters))
     assert sorted(letter.event_id for letter in letters.list()) == dead_letters
 
     wait_until(lambda: len(column(engine, GIVEN_UP)) >= len(given_up))
