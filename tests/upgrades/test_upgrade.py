@@ -114,10 +114,13 @@ def _check_reading(old, new, engine):
 
 
 def _check_refusal(new, engine):
-    """The release has left a heartbeat, as a killed process does. This version starts once that has expired."""
+    """The release has left a heartbeat, as a killed process does. One from before 2.0 has to expire first."""
     execute(engine, "UPDATE zzol_relay_instance SET beat_at = UTC_TIMESTAMP()")
     # Releases before 1.0 report the version of the installed package, which is this one.
     execute(engine, "UPDATE zzol_relay_instance SET version = '0.2.0.dev0' WHERE version = :own", own=__version__)
+    if set(column(engine, "SELECT version FROM zzol_relay_instance")) == {"2.0.0"}:
+        assert new("start") == ""
+        return
     assert "older than 2.0: old (" in new("start")
     execute(engine, "UPDATE zzol_relay_instance SET beat_at = UTC_TIMESTAMP() - INTERVAL 1 HOUR")
     assert new("start") == ""
