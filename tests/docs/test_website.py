@@ -64,7 +64,9 @@ def lost_anchors(pages: dict[Path, str], site: Path) -> list[str]:
         source = DOCS / page.relative_to(site).with_suffix(".md")
         if not source.exists():
             continue
-        written = Counter(letters(anchor) for anchor in WRITTEN_ANCHOR.findall(markdown(source)))
+        # The archive isn't part of the site, so its links become plain text.
+        text = markdown(source).replace("HISTORY.md#", "HISTORY.md ")
+        written = Counter(letters(anchor) for anchor in WRITTEN_ANCHOR.findall(text))
         targets = [((page.parent / path).resolve() if path else page, anchor) for path, anchor in links(html)]
         reached = Counter(headings.get(target, "") for target in targets)
         lost += [f"{page.name} loses #{anchor}" for anchor in written - reached]
