@@ -39,8 +39,8 @@ print("stopped", flush=True)
 """
 
 
-def start(make_relay, engine):
-    relay = make_relay(engine, [ORDERS], start=False)
+def start(make_relay, engine, **settings):
+    relay = make_relay(engine, [ORDERS], start=False, **settings)
     relay.consumer("billing", stream="orders", types=["order.paid", "bonus"])(write)
     return relay.start()
 
@@ -54,6 +54,13 @@ def test_a_stored_declaration_keeps_its_date(engine, relay_tables, make_relay):
         connection.execute(text(insert), {"name": SAMPLE_NAME, "json": SAMPLE, "date": "2026-01-01"})
     start(make_relay, engine)
     assert column(engine, f"SELECT YEAR(last_run_at) {ANNOUNCED}") == [2026]
+
+
+def test_a_declaration_with_rare_heartbeats_is_leased_until_the_next_one(engine, relay_tables, make_relay):
+    start(make_relay, engine, heartbeat_interval=3600)
+    (seconds,) = column(engine, f"SELECT TIMESTAMPDIFF(SECOND, last_run_at, lease_until) {ANNOUNCED}")
+    assert 3595 <= seconds < 3660
+    assert column(engine, f"SELECT progress {ANNOUNCED}") == [SAMPLE]
 
 
 @pytest.mark.release

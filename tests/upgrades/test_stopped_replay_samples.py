@@ -22,6 +22,7 @@ def test_the_job_items(relay_tables, producer, engine):
     PendingReplayStore(database, producer.settings).stop([1], "ann")
     items = "SELECT CONCAT_WS('|', outcome, reason, other_actor) FROM zzol_relay_job_item ORDER BY position"
     assert column(engine, items) == ["declined||a stop by ann", "skipped|finished|"]
+    assert column(engine, "SELECT waits_for FROM zzol_relay_job_item ORDER BY position") == ["letter 1 1", None]
     stop, replay = producer.dead_letters.audit()
     assert (stop.action, stop.detail["ids"]) == ("consumer-stop", [1])
     assert JobResults(database).totals(JobStore(database).get(replay.detail["job"])) == {"stopped": 1, "skipped": 1}
