@@ -324,10 +324,14 @@ class DeadLetterQueue:
             return False
         return True
 
-    def put_back(self, connection: Connection, dead: Replay, error: str) -> None:
-        """Turn a failed replay back into a dead letter."""
-        statement = self._statements.put_back.values(last_error=storable(connection, error))
-        self._end(connection, [dead], Outcome.FAILED, statement)
+    def fail(self, dead: Replay, error: str) -> None:
+        """Turn a failed replay back into a dead letter, in a separate transaction."""
+
+        def put_back(connection: Connection) -> None:
+            statement = self._statements.put_back.values(last_error=storable(connection, error))
+            self._end(connection, [dead], Outcome.FAILED, statement)
+
+        self._db.run("inbox_replay", put_back)
 
     def decline(self, connection: Connection, dead: Replay, behind: OpenLetter | None = None) -> None:
         """Put back a replay that is overtaken, or held ``behind`` an older letter. It keeps its error."""
@@ -342,10 +346,6 @@ class DeadLetterQueue:
             return
         attempts = [name for dead in letters for name in _attempts(dead)]
         end_waits(connection, self._db.tables, attempts, outcome, other_actor=older)
-
-    def fail(self, dead: Replay, error: str) -> None:
-        """Run ``put_back`` in a separate transaction."""
-        self._db.run("inbox_replay", lambda connection: self.put_back(connection, dead, error))
 
 
 def _status_after(outcome: Outcome) -> str:

@@ -31,7 +31,7 @@ from zzol_relay.dead_letters.sql.older_letters import Selected, find_older
 class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
     """Entries that a consumer could not handle, sorted by consumer."""
 
-    def __init__(self, database: Database, settings: Settings) -> None:
+    def __init__(self, database: Database, settings: Settings, listed: ColumnElement[bool] | None = None) -> None:
         t = database.tables.inbox_dead_letter
         last_failure = _last_failure(database.tables)
         schema = ListSchema(
@@ -43,6 +43,7 @@ class ConsumerDeadLetterStore(FailureList[ConsumerDeadLetter, int]):
             failed_last_at=last_failure,
             aged_from=last_failure,
             index="status",
+            listed=listed,
         )
         super().__init__(database, settings, schema, audit_prefix="consumer-")
         self._settings = settings

@@ -38,7 +38,7 @@ from sqlalchemy import (
 from zzol_relay.base.batches import batched
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.audit import write_audit
-from zzol_relay.base.database.by_key import update_by_key
+from zzol_relay.base.database.by_key import force_index, update_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.dialect import from_now, utc_now
 from zzol_relay.base.database.job_items import Outcome
@@ -835,8 +835,7 @@ class FailureList(Generic[Letter, Id]):
             chosen = chosen.where(t.c.consumer == wanted.consumer)
         if after is not None:
             chosen = chosen.where(self._after(after, order))
-        for dialect in ("mysql", "mariadb"):
-            chosen = chosen.with_hint(t, f"FORCE INDEX (ix_{t.name}_{self._index})", dialect)
+        chosen = force_index(chosen, t, f"ix_{t.name}_{self._index}")
         return chosen.order_by(*(each.desc() if order == "newest" else each for each in (self._sorted_by, t.c.id)))
 
     def _before(self, position: ListCursor, order: Order) -> ColumnElement[bool]:

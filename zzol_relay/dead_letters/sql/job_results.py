@@ -12,7 +12,7 @@ from typing import Any
 from sqlalchemy import ColumnElement, Row, case, func, or_, select
 from sqlalchemy.exc import DBAPIError
 
-from zzol_relay.base.database.by_key import MAX_KEYS, update_by_key
+from zzol_relay.base.database.by_key import MAX_KEYS, force_index, update_by_key
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import is_denied
 from zzol_relay.base.database.dialect import from_now
@@ -224,9 +224,7 @@ class JobResults:
         }
 
     def _read_by_outcome(self, chosen: Any) -> Sequence[Any]:
-        for dialect in ("mysql", "mariadb"):
-            chosen = chosen.with_hint(self._t, f"FORCE INDEX (ix_{self._t.name}_outcome)", dialect)
-        return self._db.read("jobs", chosen)
+        return self._db.read("jobs", force_index(chosen, self._t, f"ix_{self._t.name}_outcome"))
 
 
 def _item(row: Row[Any]) -> JobItem:

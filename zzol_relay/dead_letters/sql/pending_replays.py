@@ -39,8 +39,7 @@ class PendingReplayStore(ConsumerDeadLetterStore):
     _audit_flag = "pending"
 
     def __init__(self, database: Database, settings: Settings) -> None:
-        super().__init__(database, settings)
-        self._is_listed = self._t.c.status == Status.PENDING.value
+        super().__init__(database, settings, listed=database.tables.inbox_dead_letter.c.status == Status.PENDING.value)
 
     def _batches(self, action: Action, ids: Sequence[int]) -> Iterable[Sequence[int]]:
         return super()._batches(action, sorted(ids, reverse=True))

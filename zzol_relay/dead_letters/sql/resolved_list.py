@@ -5,30 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection
 from datetime import UTC, datetime
 
+from sqlalchemy import ColumnElement
+
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
 from zzol_relay.dead_letters.filters import DeadLetterFilter
 from zzol_relay.dead_letters.sql.consumer_list import ConsumerDeadLetterStore
-
-
-class _Rows(ConsumerDeadLetterStore):
-    def __init__(
-        self,
-        database: Database,
-        settings: Settings,
-        statuses: Collection[str],
-        since: datetime | None,
-        until: datetime | None,
-    ) -> None:
-        super().__init__(database, settings)
-        c = self._t.c
-        self._is_listed = c.status.in_(statuses)
-        # The database drivers ignore the time zone.
-        if since is not None:
-            self._is_listed &= c.created_at >= since.astimezone(UTC)
-        if until is not None:
-            self._is_listed &= c.created_at < until.astimezone(UTC)
 
 
 class LettersByStatus:
@@ -46,7 +29,14 @@ class LettersByStatus:
         since: datetime | None,
         until: datetime | None,
     ) -> None:
-        self.store = _Rows(database, settings, statuses, since, until)
+        c = database.tables.inbox_dead_letter.c
+        listed: ColumnElement[bool] = c.status.in_(statuses)
+        # The database drivers ignore the time zone.
+        if since is not None:
+            listed &= c.created_at >= since.astimezone(UTC)
+        if until is not None:
+            listed &= c.created_at < until.astimezone(UTC)
+        self.store = ConsumerDeadLetterStore(database, settings, listed)
 
     def count(self, wanted: DeadLetterFilter) -> int:
         return self.store.count(wanted).number
