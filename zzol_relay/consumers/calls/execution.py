@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import abc
 import time
 from collections.abc import Callable
 
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.database.connections.errors import database_down_text, outage_text
-from zzol_relay.base.events.inbound_event import InboundEvent
 from zzol_relay.consumers.calls.busy_lanes import BusyLanes
 from zzol_relay.consumers.calls.inbox import CallInbox
-from zzol_relay.consumers.calls.replays import CallReplays, ReplayCall
+from zzol_relay.consumers.calls.replays import Caller, CallReplays
 from zzol_relay.consumers.context import ConsumerContext
 from zzol_relay.consumers.failures.failure_policy import FailurePolicy
 from zzol_relay.consumers.failures.give_up import GiveUpCall
 from zzol_relay.consumers.redis.group import Received
 from zzol_relay.consumers.scheduling.lane_batches import FailureKind, LaneBatch, LaneResult
-from zzol_relay.consumers.sql.dead_letter_queue import Replay
 from zzol_relay.consumers.transactions.stores import ConsumerStores
 
 
@@ -28,7 +25,7 @@ def unrecorded(batch: LaneBatch, error: Exception) -> LaneResult:
     return LaneResult(batch, FailureKind.OUTAGE_FOR_ALL, reason, outage=outage, alone=batch.alone, limit=batch.limit)
 
 
-class CallExecution(abc.ABC):
+class CallExecution(Caller):
     """Runs one task or webhook."""
 
     def __init__(
@@ -71,18 +68,6 @@ class CallExecution(abc.ABC):
             and not self._is_paused()
             and not self._stores.safeguards.is_suspect(received)
         )
-
-    def admits(self, dead: Replay) -> bool:
-        """See ``Caller``."""
-        return True
-
-    async def replay_without_call(self, replay: ReplayCall) -> bool:
-        """See ``Caller``."""
-        return False
-
-    @abc.abstractmethod
-    async def call_replay(self, replay: ReplayCall, event: InboundEvent) -> None:
-        """See ``Caller``."""
 
     async def _after_invalid(self, batch: LaneBatch, error: Exception) -> LaneResult:
         if len(batch.entries) == 1:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import abc
 import dataclasses
 import functools
-from typing import Protocol
 
 from sqlalchemy import Connection
 
@@ -37,7 +37,7 @@ class ReplayCall:
         return self.turn.own.is_active() and self.turn.own.has(self.dead.channel)
 
 
-class Caller(Protocol):
+class Caller(abc.ABC):
     """A task's or webhook's part in a replay. An exception that these methods raise uses no attempt."""
 
     inbox: CallInbox
@@ -45,10 +45,13 @@ class Caller(Protocol):
 
     def admits(self, dead: Replay) -> bool:
         """Return False if the replay must wait, because calls are throttled."""
+        return True
 
     async def replay_without_call(self, replay: ReplayCall) -> bool:
         """Settle the replay if it must not make a call, and return whether it did."""
+        return False
 
+    @abc.abstractmethod
     async def call_replay(self, replay: ReplayCall, event: InboundEvent) -> None:
         """Make the call, whose token is spent, and commit the replay if it succeeds."""
 

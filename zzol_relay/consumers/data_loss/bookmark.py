@@ -193,7 +193,7 @@ class Bookmark:
         """
         async with self._saving:
             own = self.watermark
-            in_redis = await self._watermark_in_redis()
+            in_redis = _decode(await self._group.watermark())
             watermarks = [own, in_redis]
             events = {each for watermark in watermarks for each in watermark.events}
             self._resumed_in = self._redis()
@@ -227,9 +227,6 @@ class Bookmark:
                 saved = await self._thread.run(self._store.read, self._group.key, ())
                 holds = watermark.holds(saved.saved_at, saved.handled)
             self.is_suspect = self.is_suspect or not holds
-
-    async def _watermark_in_redis(self) -> CommitWatermark:
-        return _decode(await self._group.watermark())
 
     async def _rewind(self, saved: SavedBookmark, failed: CommitWatermark) -> None:
         start = saved.position

@@ -55,18 +55,15 @@ class UnfinishedCalls:
         try:
             return dict(zip(markers, await self._group.begin_replays(markers, self._token, ended), strict=True))
         except Exception as error:
-            self._log_failure(error)
+            _log.info(
+                "could not update the count of unfinished calls in Redis; the consumer continues",
+                extra={"consumer": self._group.name, "error": repr(error)},
+            )
             return {}
 
     async def end(self, *markers: str) -> None:
         if markers:
             await self.begin_all((), markers)
-
-    def _log_failure(self, error: Exception) -> None:
-        _log.info(
-            "could not update the count of unfinished calls in Redis; the consumer continues",
-            extra={"consumer": self._group.name, "error": repr(error)},
-        )
 
 
 class UnfinishedReplays:

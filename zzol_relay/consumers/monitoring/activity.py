@@ -28,20 +28,16 @@ class ActivityWindow:
     def __init__(self, durations: Histogram, observe: Observer, now: float) -> None:
         self._durations = durations
         self._observe = observe
-        self._handled = 0
+        self.handled = 0
+        """The number of events handled since the consumer was declared."""
         self._failed = 0
         self._lock = threading.Lock()
         self._snapshots = deque([self._snapshot(now)])
 
-    @property
-    def handled(self) -> int:
-        """The number of events handled since the consumer was declared."""
-        return self._handled
-
     def observe(self, event: TelemetryEvent) -> None:
         """Count a telemetry event and forward it to the observer. Call this on the consumer's event loop."""
         if isinstance(event, ConsumerHandled):
-            self._handled += event.applied
+            self.handled += event.applied
         elif isinstance(event, ConsumerFailed | ConsumerDeadLettered):
             self._failed += 1
         self._observe(event)
@@ -71,4 +67,4 @@ class ActivityWindow:
 
     def _snapshot(self, now: float) -> _Snapshot:
         buckets, handler_seconds = self._durations.snapshot()
-        return _Snapshot(now, self._handled, self._failed, buckets, handler_seconds)
+        return _Snapshot(now, self.handled, self._failed, buckets, handler_seconds)

@@ -210,7 +210,7 @@ class TaskRunner(ConsumerRunner):
             first = batch.entries[0]
             claim = first.entry.event_id if first.has_own_lane and first.entry is not None else ""
             if claim in self._claimed or not self._execution.may_call(first):
-                self._postpone(batch)
+                self._lanes.release_batch(postponed(batch))
                 continue
             if claim:
                 self._claimed.add(claim)
@@ -474,9 +474,6 @@ class TaskRunner(ConsumerRunner):
         if any(result.handled for result in results):
             self._outages.recovered()
         self._start_calls()
-
-    def _postpone(self, batch: LaneBatch) -> None:
-        self._lanes.release_batch(postponed(batch))
 
     def _put_back(self, units: Sequence[_Unit]) -> None:
         self._lanes.put_back([unit.batch for unit in units])
