@@ -136,7 +136,7 @@ def test_mistakes_in_the_file(tmp_path, text, said):
 
 def test_variables_of_the_server_override_the_file(tmp_path, monkeypatch, sqlite_url):
     seen = []
-    monkeypatch.setattr("zzol_relay.cli.serve_checks.report", lambda settings, config, dev: seen.append(config))
+    monkeypatch.setattr("zzol_relay.cli.serve_checks.report", lambda settings, config: seen.append(config))
     (tmp_path / "relay.toml").write_text("port = 1\n[streams.room]")
     env = {"ZZOL_PORT": "9000", "ZZOL_PRESENCE": "on", "ZZOL_ORIGINS": "https://a.example, https://b.example"}
     assert Settings.load(env) == Settings()

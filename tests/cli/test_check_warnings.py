@@ -15,7 +15,7 @@ from tests.support.outbox import execute, record
 from tests.support.requirements import skip_or_fail
 from zzol_relay import Settings, Stream, migrate
 from zzol_relay.base.requirements.server_requirements import evaluate_database
-from zzol_relay.operations.diagnosis.cautions import missing_worker
+from zzol_relay.operations.checks import missing_worker
 
 NEW_LINES = {"log filters", "replication", "connections", "workers"}
 

@@ -15,7 +15,6 @@ from zzol_relay.app import Relay
 from zzol_relay.app.internals import process_of
 from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.output import print_note
-from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
 from zzol_relay.dead_letters.filters import DeadLetterFilter
 from zzol_relay.dead_letters.job import Action
 from zzol_relay.dead_letters.sql.consumer_list import ConsumerDeadLetterStore
@@ -28,7 +27,7 @@ _MAX_LISTED = 20
 
 def suggest_other_consumers(relay: Relay, consumer: str | None) -> None:
     """If ``consumer`` has no dead letters, list the consumers that do, in case its name was mistyped."""
-    store = _store_of_consumers(relay)
+    store = ConsumerDeadLetterStore(process_of(relay).database, relay.settings)
     if consumer is None or store.page(DeadLetterFilter(consumer=consumer), limit=1).letters:
         return
     others = store.consumers(limit=_MAX_LISTED + 1)
@@ -36,13 +35,6 @@ def suggest_other_consumers(relay: Relay, consumer: str | None) -> None:
         others[_MAX_LISTED] = "and more"
     if others:
         print_note(f"the consumer {consumer!r} has no dead letters. Consumers with dead letters: {', '.join(others)}.")
-
-
-def suggest_row_number(letter: ConsumerDeadLetter, command: str) -> None:
-    print_note(
-        f"{letter.event_id} is a dead letter of the consumer {letter.consumer}."
-        f" Run 'zzol-relay dead-letters {command} {letter.id}'."
-    )
 
 
 def warn_of_outbox_numbers(relay: Relay, numbers: Sequence[int]) -> None:
@@ -68,10 +60,6 @@ def report_exhausted(ids: Sequence[uuid.UUID | int]) -> None:
         print_note(
             f"these ids are skipped: {named}{more}. After {MAX_REPLAYS:,} replays, you can only discard a dead letter."
         )
-
-
-def _store_of_consumers(relay: Relay) -> ConsumerDeadLetterStore:
-    return ConsumerDeadLetterStore(process_of(relay).database, relay.settings)
 
 
 def advisor_of(relay: Relay) -> Advisor:

@@ -7,14 +7,13 @@ clients recover from the outbox) if the database stores an epoch for it.
 from __future__ import annotations
 
 import os
-import threading
 from collections.abc import Iterator
-from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 from sqlalchemy.exc import SQLAlchemyError
 
+from zzol_relay.base.background.threads import call_on_thread
 from zzol_relay.base.config.settings import DEFAULT_STREAM_RETENTION, Settings
 from zzol_relay.base.database.connections.connection import Database
 from zzol_relay.base.deployment.sql.durable_streams import DurableStore
@@ -43,21 +42,19 @@ def read_deployment(settings: Settings) -> dict[str, SourcedValue] | str:
     """Return the effective values by key, or a message explaining why they couldn't be read."""
     if not settings.database_url:
         return "there is no database URL"
-    future: Future[dict[str, SourcedValue] | str] = Future()
 
-    def query() -> None:
+    def query() -> dict[str, SourcedValue] | str:
         try:
-            future.set_result(_read(settings))
+            return _read(settings)
         except (RelayError, SQLAlchemyError) as error:
-            future.set_result(explain(error)[1])
+            return explain(error)[1]
         except Exception as error:
             # Omit the driver's error message, which may contain part of the database URL.
-            future.set_result(f"the database driver has raised {type(error).__name__}")
+            return f"the database driver has raised {type(error).__name__}"
 
     # Use a thread to enforce the timeout, because the driver's own timeouts don't cover DNS lookups.
-    threading.Thread(target=query, name="zzol-settings", daemon=True).start()
     with suppress(TimeoutError):
-        return future.result(TIMEOUT_SECONDS)
+        return call_on_thread(query, name="zzol-settings").result(TIMEOUT_SECONDS)
     return f"the database does not answer within {TIMEOUT_SECONDS:g} s"
 
 

@@ -17,7 +17,7 @@ from zzol_relay.app.internals import process_of
 from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.errors import BrokerUnavailableError
 from zzol_relay.cli.context import Json, open_relay, options_of
-from zzol_relay.cli.dead_letter_hints import advisor_of, suggest_row_number
+from zzol_relay.cli.dead_letter_hints import advisor_of
 from zzol_relay.cli.failures import Exit
 from zzol_relay.cli.output import print_json, print_note, print_pairs, print_table, record_fields, undone_fields
 from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
@@ -120,7 +120,10 @@ def _find_dead_letters(relay: Relay, text: str, limit: int) -> list[ConsumerDead
         return []
     for letter in letters:
         if letter.status == Status.DEAD_LETTER:
-            suggest_row_number(letter, "show")
+            print_note(
+                f"{letter.event_id} is a dead letter of the consumer {letter.consumer}."
+                f" Run 'zzol-relay dead-letters show {letter.id}'."
+            )
     return letters
 
 

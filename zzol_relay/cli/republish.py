@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import sys
 from datetime import UTC, datetime
 from typing import Annotated, Any
 
@@ -14,7 +13,7 @@ from zzol_relay.base.events.event import validate_name
 from zzol_relay.base.plurals import quantity
 from zzol_relay.cli.context import Json, Yes, confirm, open_relay, options_of
 from zzol_relay.cli.failures import Exit
-from zzol_relay.cli.output import print_json, print_pairs, progress
+from zzol_relay.cli.output import print_json, print_note, print_pairs, progress
 from zzol_relay.operations.formatting import format_duration, parse_time
 
 _WHEN = "A UTC time such as 2026-01-31T08:15, or 2h for two hours ago."
@@ -52,9 +51,9 @@ def republish(
     if stream is not None:
         validate_name("--stream", stream)
     if until is not None and since > until:
-        _note("--since is later than --until, so no event can match")
+        print_note("--since is later than --until, so no event can match")
     if since > datetime.now(UTC):
-        _note("--since is in the future. A time without an offset is read as UTC")
+        print_note("--since is in the future. A time without an offset is read as UTC")
     window: dict[str, Any] = {"stream": stream, "include_trimmed": include_trimmed}
     with open_relay(options_of(context)) as relay:
         if not yes:
@@ -76,7 +75,7 @@ def republish(
             if found.absent and not json:
                 _print(found, "restored", "remembered", "failed")
             if found.remembered and include_trimmed:
-                _note(
+                print_note(
                     f"Redis ignored {quantity(found.remembered, 'event')} that it had already received within the last"
                     f" {format_duration(relay.settings.dedup_window)} (dedup_window). Unless an earlier run did the"
                     " resending, run this command again after that time"
@@ -84,7 +83,7 @@ def republish(
     if json:
         print_json({"dry_run": dry_run, **dataclasses.asdict(found)})
     if found.failed:
-        _note(
+        print_note(
             f"Redis rejected {quantity(found.failed, 'event')}, so any reported data loss remains open."
             " Fix the errors in the log, and try again"
         )
@@ -109,7 +108,3 @@ def dismiss_loss(context: typer.Context, yes: Yes = False) -> None:
 
 def _print(found: object, *names: str) -> None:
     print_pairs([(name.capitalize(), getattr(found, name)) for name in names])
-
-
-def _note(text: str) -> None:
-    print(f"zzol-relay: {text}", file=sys.stderr)

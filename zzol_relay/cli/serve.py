@@ -76,7 +76,7 @@ def serve(
         elif not check:
             schema.require(settings, config)
         if check:
-            serve_checks.report(settings, config, dev=dev)
+            serve_checks.report(settings, config)
         else:
             run(settings, config, dev=dev)
 

@@ -58,7 +58,7 @@ def validate(settings: Settings, config: Config, dev: bool) -> None:
         raise ConfigurationError(". Also, ".join(wrong))
 
 
-def report(settings: Settings, config: Config, *, dev: bool) -> None:
+def report(settings: Settings, config: Config) -> None:
     checks = []
     for name, stream in config.streams.items():
         rules = f"subscribe: {stream.subscribe}, publish: {stream.publish}"

@@ -10,7 +10,6 @@ from zzol_relay.base.database.failed_attempts import RETRYING, Wait
 from zzol_relay.base.deployment.pauses import Pause
 from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
 from zzol_relay.dead_letters.job import JobItem
-from zzol_relay.operations.diagnosis import is_silent
 from zzol_relay.operations.diagnosis.disagreements import settings_among
 from zzol_relay.operations.diagnosis.processes import may_poll
 from zzol_relay.operations.formatting import format_time
@@ -41,7 +40,7 @@ def explain_waits(parts: DashboardTools, settings: Settings, waiting: Sequence[J
     if not waiting:
         return {}
     instances = parts.instances()
-    has_worker = any(may_poll(each) and not is_silent(each, settings) for each in instances)
+    has_worker = any(may_poll(each) and not each.is_silent(settings.heartbeat_interval) for each in instances)
     blocks = settings_among(instances, parts.stored_settings(), settings).on_dead_letter == "block"
     store = parts.retries.store
     event_ids = [item.event_id for item in waiting if item.event_id]

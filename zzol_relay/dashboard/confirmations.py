@@ -51,7 +51,6 @@ from zzol_relay.dead_letters.sql.error_groups import FIRST_KEYLESS_ID
 from zzol_relay.dead_letters.sql.failure_list import PreviewCount, freeze
 from zzol_relay.dead_letters.sql.job_results import JobResults
 from zzol_relay.operations.advice import Outlook
-from zzol_relay.operations.diagnosis import is_silent
 from zzol_relay.operations.diagnosis.disagreements import deployment_settings
 from zzol_relay.operations.formatting import parse_number, parse_time
 
@@ -130,7 +129,7 @@ class Confirmations:
             cause = await site.fetch(self._store.cause_of, preview.counted.first_rows[0])
         sample = await site.live.latest()
         settings = deployment_settings(sample, site.settings)
-        running = [each for each in sample.instances if not is_silent(each, settings)]
+        running = [each for each in sample.instances if not each.is_silent(settings.heartbeat_interval)]
         outlook = Outlook(notes=[])
         if self._kind != UNDONE and preview.counted.number:
             advisor = await site.fetch(read_advisor, site)

@@ -22,7 +22,6 @@ from zzol_relay.dashboard.scheduled import with_ids
 from zzol_relay.dashboard.typed_text import trim
 from zzol_relay.dead_letters.sql.consumer_list import ConsumerDeadLetterStore
 from zzol_relay.dead_letters.sql.job_results import JobResults
-from zzol_relay.operations.diagnosis import is_silent
 from zzol_relay.operations.diagnosis.disagreements import settings_among
 from zzol_relay.operations.event_history import DirectEvent
 from zzol_relay.operations.find import Found, unquote_id
@@ -73,7 +72,7 @@ class EventPages:
         shown = self._site.shows_payload(record.event_type or None)
         instances = await self._site.fetch(parts.instances)
         settings = settings_among(instances, await self._site.fetch(parts.stored_settings), self._site.settings)
-        limits = attempt_limits(each.heartbeat for each in instances if not is_silent(each, settings))
+        limits = attempt_limits(each.heartbeat for each in instances if not each.is_silent(settings.heartbeat_interval))
         given_up = await self._site.fetch(self._dead_letters.in_channel, record.channel, record.event_id)
         states = await self._site.fetch(parts.consumer_states, [record, before] if before else [record])
         advisor = await self._site.fetch(read_advisor, self._site)

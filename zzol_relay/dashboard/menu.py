@@ -48,13 +48,9 @@ class DeadLetterCounts:
 
     @property
     def badge(self) -> str:
-        return f"{_MAX_BADGE:,}+" if self.total > _MAX_BADGE else format_badge(self.total)
+        return f"{_MAX_BADGE:,}+" if self.total > _MAX_BADGE else f"{self.total:,}"
 
     @property
     def default_path(self) -> str:
         """The path of the longer list, which the menu links to."""
         return "/consumer-dead-letters" if self.consumers > self.outbox else "/dead-letters"
-
-
-def format_badge(number: int) -> str:
-    return f"{number:,}"

@@ -26,7 +26,7 @@ from zzol_relay.dashboard.auth import Sessions, Viewer
 from zzol_relay.dashboard.forms import Form, read_form
 from zzol_relay.dashboard.jobs import Jobs
 from zzol_relay.dashboard.live import Live
-from zzol_relay.dashboard.menu import DeadLetterCounts, format_badge
+from zzol_relay.dashboard.menu import DeadLetterCounts
 from zzol_relay.dashboard.origins import check_csrf
 from zzol_relay.dashboard.stored_errors import explain_errors
 from zzol_relay.dashboard.typed_text import visible
@@ -81,7 +81,7 @@ class Site:
             trim_blocks=True, lstrip_blocks=True,
         )  # fmt: skip
         self._templates.filters.update(
-            badge=format_badge,
+            badge="{:,}".format,
             capped_count=format_capped_count,
             count=format_count,
             counted=format_quantity,

@@ -11,8 +11,7 @@ from sqlalchemy import Engine
 
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.row_status import UNPUBLISHED
-from zzol_relay.base.requirements.server_requirements import Check, not_checked
-from zzol_relay.operations.diagnosis.cautions import missing_worker
+from zzol_relay.base.requirements.server_requirements import Caution, Check, not_checked
 from zzol_relay.operations.diagnosis.report import diagnose
 from zzol_relay.operations.formatting import first_five, format_names
 from zzol_relay.operations.operator import DashboardTools, Operator
@@ -75,6 +74,15 @@ def check_delivery(settings: Settings, engine: Engine | None = None) -> list[Che
         # If events are waiting, the "waiting events" check already reports a missing worker.
         *([] if waiting else missing_worker(sample, settings)),
     ]
+
+
+def missing_worker(sample: Sample, settings: Settings) -> list[Check]:
+    """Warn if processes are running but none is a worker. Stay quiet if none is running, as before the first deploy."""
+    running = [each for each in sample.instances if not each.is_silent(settings.heartbeat_interval)]
+    if not running or any("worker" in each.role for each in running):
+        return []
+    fix = "start 'zzol-relay worker'; without one, nothing is retried, repaired or cleaned up"
+    return [Caution("workers", "warn", "none of the running processes is a worker", fix)]
 
 
 def _intended_waits(sample: Sample) -> str:

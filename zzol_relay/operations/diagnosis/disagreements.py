@@ -11,12 +11,11 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from zzol_relay.base.config.settings import UNSET_DEFAULTS, Settings
-from zzol_relay.base.deployment.sql.heartbeat import Heartbeat
 from zzol_relay.base.deployment.sql.instances import Instance
 from zzol_relay.base.effective_settings.rules import (
     RETENTIONS,
@@ -48,12 +47,6 @@ def _warning(name: str, problem: str, advice: str, link: str = "#instances") -> 
     return Finding(name, "warning", problem, advice, link)
 
 
-class _Process(NamedTuple):
-    name: str
-    polls: bool
-    heartbeat: Heartbeat
-
-
 def disagreements(sample: Sample, settings: Settings) -> Iterator[Finding]:
     running = _running(sample.instances, settings)
     effective_settings = _resolver(running, sample.stored)
@@ -66,11 +59,6 @@ def disagreements(sample: Sample, settings: Settings) -> Iterator[Finding]:
 def deployment_settings(sample: Sample, settings: Settings) -> Settings:
     """Return ``settings`` with the workers' effective retention periods and ``on_dead_letter``, for reporting only."""
     return settings_among(sample.instances, sample.stored, settings)
-
-
-def settings_resolver(sample: Sample, settings: Settings) -> EffectiveSettings:
-    """Build an effective settings resolver from the running processes and the stored values, for reporting only."""
-    return _resolver(_running(sample.instances, settings), sample.stored)
 
 
 def settings_among(instances: Iterable[Instance], stored: Values, settings: Settings) -> Settings:
@@ -87,20 +75,19 @@ def settings_among(instances: Iterable[Instance], stored: Values, settings: Sett
     return effective
 
 
-def _running(instances: Iterable[Instance], settings: Settings) -> list[_Process]:
+def _running(instances: Iterable[Instance], settings: Settings) -> list[Instance]:
     running = [each for each in instances if not each.is_silent(settings.heartbeat_interval)]
-    running.sort(key=lambda each: each.name)
-    return [_Process(each.name, "worker" in each.role, each.heartbeat) for each in running]
+    return sorted(running, key=lambda each: each.name)
 
 
-def _resolver(running: Iterable[_Process], stored: Values) -> EffectiveSettings:
+def _resolver(running: Iterable[Instance], stored: Values) -> EffectiveSettings:
     claims = [ProcessSettings(each.name, each.heartbeat.named) for each in running]
     return EffectiveSettings(running=claims, stored=stored)
 
 
-def _least_safe_worker_value(name: str, running: Iterable[_Process], effective_settings: EffectiveSettings) -> Any:
+def _least_safe_worker_value(name: str, running: Iterable[Instance], effective_settings: EffectiveSettings) -> Any:
     """Return the least safe value among the workers, since any of them may act on it, or None if it is unknown."""
-    named = [each.heartbeat.named for each in running if each.polls]
+    named = [each.heartbeat.named for each in running if "worker" in each.role]
     # The daily cleanup adopts a shorter retention period only once it has been stored in the database.
     values = [
         effective_settings.value(name, each.get(name, UNSET_DEFAULTS[name]), cautious=name in RETENTIONS)
@@ -109,7 +96,7 @@ def _least_safe_worker_value(name: str, running: Iterable[_Process], effective_s
     return min(values, key=lambda value: protection(name, value) or 0.0, default=None)
 
 
-def _different_values(running: Sequence[_Process]) -> Iterator[Finding]:
+def _different_values(running: Sequence[Instance]) -> Iterator[Finding]:
     by_key: dict[str, dict[Value, list[str]]] = {}
     for each in running:
         for key, value in {**each.heartbeat.settings, **each.heartbeat.named}.items():
@@ -131,7 +118,7 @@ def _different_values(running: Sequence[_Process]) -> Iterator[Finding]:
         yield _warning(f"setting:{key}", problem, advice)
 
 
-def _different_per_user(running: Sequence[_Process], effective_settings: EffectiveSettings) -> Iterator[Finding]:
+def _different_per_user(running: Sequence[Instance], effective_settings: EffectiveSettings) -> Iterator[Finding]:
     by_stream: dict[str, dict[Value, list[str]]] = {}
     for each in running:
         for stream, fields in each.heartbeat.per_user.items():
@@ -152,7 +139,7 @@ def _different_per_user(running: Sequence[_Process], effective_settings: Effecti
             )
 
 
-def _contradictions(running: Sequence[_Process], effective_settings: EffectiveSettings) -> Iterator[Finding]:
+def _contradictions(running: Sequence[Instance], effective_settings: EffectiveSettings) -> Iterator[Finding]:
     """Find settings that contradict each other across processes, which no process's own validation can detect."""
 
     def numbers(key: str) -> list[tuple[float, str]]:
@@ -191,7 +178,7 @@ def _contradictions(running: Sequence[_Process], effective_settings: EffectiveSe
 
 
 def _undeclared_groups(
-    sample: Sample, running: Sequence[_Process], effective_settings: EffectiveSettings
+    sample: Sample, running: Sequence[Instance], effective_settings: EffectiveSettings
 ) -> Iterator[Finding]:
     if sample.overview is None or sample.redis is None or sample.is_another_redis:
         return

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, TypeVar
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.database.failed_attempts import Wait, WaitingEvent
 from zzol_relay.base.deployment.sql.heartbeat import Declared
-from zzol_relay.operations.diagnosis import is_silent
 from zzol_relay.operations.diagnosis.disagreements import deployment_settings
 from zzol_relay.operations.redis.diagnostics import RedisState
 from zzol_relay.operations.redis.rate_queues import RateQueue
@@ -38,7 +37,7 @@ class Facts:
         self.backlog = self.overview.backlog
         self.redis = sample.redis or RedisState(version="", memory=0, limit=0, policy="", streams=())
         self.redis_is_nearly_full = 0 < _MEMORY_WARNING_RATIO * self.redis.limit < self.redis.memory
-        self.running = [each for each in sample.instances if not is_silent(each, settings)]
+        self.running = [each for each in sample.instances if not each.is_silent(settings.heartbeat_interval)]
         self.heartbeats = [each.heartbeat for each in self.running]
 
     def is_paused(self, consumer: str) -> bool:

@@ -6,7 +6,7 @@ import uuid
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sqlalchemy import case, exists, func, select
 
@@ -17,26 +17,19 @@ from zzol_relay.base.database.row_status import Status
 from zzol_relay.base.redis.keys import logical_stream
 from zzol_relay.consumers.dead_letter import ConsumerDeadLetter
 from zzol_relay.consumers.sql.dead_letter_queue import letter_columns, to_dead_letter
+from zzol_relay.consumers.sql.open_letters import OPEN
+
+if TYPE_CHECKING:
+    from zzol_relay.operations.event_history import DirectEvent
+    from zzol_relay.outbox.records import OutboxRecord
 
 WAITING = "WAITING"
 """The state of an event that is held up by an earlier event of its channel."""
 _REPLAYING = "REPLAYING"
 _UNFINISHED = (Status.DEAD_LETTER.value, RETRYING, _REPLAYING, WAITING)
 """The states in which a consumer hasn't finished an event, starting with the most serious."""
-_OPEN = (Status.DEAD_LETTER.value, Status.PENDING.value)
 _IN_REDIS = (Status.PUBLISHED.value, "DIRECT")
 _MAX_LETTERS_SEARCHED_BY_TYPE = 50_000
-
-
-class _Event(Protocol):
-    @property
-    def event_id(self) -> uuid.UUID: ...
-    @property
-    def channel(self) -> str: ...
-    @property
-    def sequence(self) -> int | None: ...
-    @property
-    def status(self) -> str: ...
 
 
 class ConsumerState(NamedTuple):
@@ -50,7 +43,7 @@ class ConsumerState(NamedTuple):
         return f"{self.consumer}: {self.state}" + ("" if self.behind is None else f" behind #{self.behind}")
 
 
-def overall_status(event: _Event, states: Sequence[ConsumerState]) -> str:
+def overall_status(event: OutboxRecord | DirectEvent, states: Sequence[ConsumerState]) -> str:
     """Return the event's status, unless a consumer's trouble matters more than a successful publish."""
     found = {each.state for each in states} if event.status in _IN_REDIS else ()
     return next((state for state in _UNFINISHED if state in found), str(event.status))
@@ -61,7 +54,9 @@ class ConsumerStates:
         self._db = database
         self._tables = database.tables
 
-    def of(self, events: Sequence[_Event], blocking: Collection[str]) -> dict[uuid.UUID, list[ConsumerState]]:
+    def of(
+        self, events: Sequence[OutboxRecord | DirectEvent], blocking: Collection[str]
+    ) -> dict[uuid.UUID, list[ConsumerState]]:
         """Return each event's states. ``blocking`` names the consumers whose dead letters hold up their channel.
 
         A consumer is left out if it has no record of the event, because it may not read that stream or type.
@@ -74,11 +69,11 @@ class ConsumerStates:
         ids = [event.event_id.bytes for event in events]
         will_retry = (is_retrying(self._tables), failures.consumer != "")
         # Discarding a dead letter leaves its outcome in the inbox as it is.
-        is_open = (letters.event_id == inbox.event_id, letters.consumer == inbox.consumer, letters.status.in_(_OPEN))
+        is_open = (letters.event_id == inbox.event_id, letters.consumer == inbox.consumer, letters.status.in_(OPEN))
         outcome = case(((inbox.outcome == "dead") & ~exists().where(*is_open), "discarded"), else_=inbox.outcome)
         outcomes = select(inbox.event_id, inbox.consumer, outcome).where(inbox.event_id.in_(ids))
         retries = select(failures.event_id, failures.consumer, failures.status).where(*will_retry)
-        given_up = select(letters.event_id, letters.consumer, letters.status).where(letters.status.in_(_OPEN))
+        given_up = select(letters.event_id, letters.consumer, letters.status).where(letters.status.in_(OPEN))
         states: dict[bytes, dict[str, ConsumerState]] = defaultdict(dict)
         # A later query overrides an earlier one.
         for chosen in (
@@ -94,7 +89,7 @@ class ConsumerStates:
         channels = {event.channel for event in in_order}
         for c, holds in (
             (failures, will_retry),
-            (letters, (letters.consumer.in_(blocking), letters.status.in_(_OPEN), ~is_overtaken(self._tables))),
+            (letters, (letters.consumer.in_(blocking), letters.status.in_(OPEN), ~is_overtaken(self._tables))),
         ):
             first = select(c.consumer, c.channel, func.min(c.sequence)).where(*holds, c.channel.in_(channels))
             for consumer, channel, sequence in self._read(first.group_by(c.consumer, c.channel)):
@@ -120,7 +115,7 @@ class ConsumerStates:
         if shards and text.isascii():
             ((newest,),) = self._read(select(func.coalesce(func.max(t.c.id), 0)))
             searches.append((t.c.id > newest - _MAX_LETTERS_SEARCHED_BY_TYPE, t.c.event_type == text))
-        chosen = select(*letter_columns(self._tables)).where(t.c.status.in_(_OPEN))
+        chosen = select(*letter_columns(self._tables)).where(t.c.status.in_(OPEN))
         # The "+ 0" stops the optimizer from scanning the primary key instead of using the channel index.
         chosen = chosen.order_by((t.c.id + 0).desc()).limit(limit)
         rows = {row.id: row for search in searches for row in self._read(chosen.where(*search))}
