@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
 
+from zzol_relay.base.background.loop_calls import running_loop
 from zzol_relay.base.background.tasks import end_tasks, start_task
 from zzol_relay.base.background.threads import call_on_thread
 from zzol_relay.base.retry_policy import backoff
@@ -116,11 +117,7 @@ class DirectCircuitBreaker:
 
     def _is_half_open(self) -> bool:
         """Return whether the running event loop may probe the open circuit with real events instead of test writes."""
-        try:
-            asyncio.get_running_loop()
-        except RuntimeError:
-            return False
-        return not self._is_testing() and time.monotonic() >= self._half_open_at
+        return running_loop() is not None and not self._is_testing() and time.monotonic() >= self._half_open_at
 
     def _is_testing(self) -> bool:
         return self._task is not None and not self._task.done()

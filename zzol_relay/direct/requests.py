@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from typing import Any
 
-from zzol_relay.base.background.tasks import start_task, wait_for_event
+from zzol_relay.base.background.tasks import has_failed, start_task, wait_for_event
 from zzol_relay.base.config.parsing.values import as_strings
 from zzol_relay.base.config.settings import Settings
 from zzol_relay.base.errors import (
@@ -133,7 +133,7 @@ class Requests:
     async def _subscribe(self, event_id: str, stream: str) -> None:
         # Subscribe before sending the request, so that the reply can't be missed.
         start = self._starts.get(stream)
-        if start is None or _has_failed(start) or start.get_loop().is_closed():
+        if start is None or has_failed(start) or start.get_loop().is_closed():
             subscription = self._subscriptions.get(stream)
             if subscription is None:
                 subscription = self._new_subscription(stream, [self._on_entries], self._on_loss)
@@ -211,7 +211,3 @@ class Requests:
                 continue
             request.entry_id = None
             request.changed.set()
-
-
-def _has_failed(task: asyncio.Task[Any]) -> bool:
-    return task.done() and (task.cancelled() or task.exception() is not None)

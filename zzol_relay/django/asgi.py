@@ -20,7 +20,7 @@ from zzol_relay.app.internals import process_of
 from zzol_relay.base.background.callables import is_async_callable
 from zzol_relay.base.background.executors import run_to_completion
 from zzol_relay.base.background.loops import LoopHealth, repeat
-from zzol_relay.base.background.tasks import end_tasks, start_task
+from zzol_relay.base.background.tasks import end_tasks, has_failed, start_task
 from zzol_relay.base.config.parsing.times import Duration
 from zzol_relay.base.config.parsing.values import read
 from zzol_relay.base.database.connections.errors import outage_text
@@ -201,7 +201,7 @@ class HubApplication:
         if self._starting is not None and self._starting.get_loop().is_closed():
             self._forget_hub(self._starting)
         task = self._starting
-        if task is None or _has_failed(task):
+        if task is None or has_failed(task):
             # The hub's tasks must not inherit a request's context, such as its language and sync_to_async() thread.
             task = self._starting = start_task(self._start(), name="zzol-relay-hub-start", context=Context())
         # Keep starting even if the client that triggered startup disconnects.
@@ -211,7 +211,7 @@ class HubApplication:
         """Discard a hub whose event loop has closed, as happens after each async test. It can no longer be stopped."""
         self._starting = None
         self._checking = []
-        if starting.done() and not _has_failed(starting):
+        if starting.done() and not has_failed(starting):
             _, users = starting.result()
             users.close()
         process = process_of(get_relay(self._alias))
@@ -278,10 +278,6 @@ class HubApplication:
         if not begun:
             for _ in ("startup", "shutdown"):
                 await sending({"type": f"{(await receiving())['type']}.complete"})
-
-
-def _has_failed(task: asyncio.Task[Any]) -> bool:
-    return task.done() and (task.cancelled() or task.exception() is not None)
 
 
 def _http_paths(websocket_path: str) -> frozenset[str]:

@@ -565,11 +565,6 @@ class Hub:
         self._refused(reason)
         return status.value, text
 
-    def _record_overload(self) -> None:
-        """Count a handshake that the web server has refused without calling ``admission``."""
-        self._overload.record_refusal()
-        self._refused("overload")
-
     def _refused(self, reason: str) -> None:
         self._observe(HubRefused(reason))
 
@@ -937,7 +932,8 @@ def suspicions_of(hub: Hub) -> list[Suspicion]:
 
 def record_overload(hub: Hub) -> None:
     """Count a handshake that the web server has refused without calling ``Hub.admission``."""
-    hub._record_overload()
+    hub._overload.record_refusal()
+    hub._refused("overload")
 
 
 def log_refused_origins_to(hub: Hub, log: logging.LoggerAdapter[logging.Logger]) -> None:

@@ -33,12 +33,11 @@ from zzol_relay.base.database.sqlalchemy_versions import await_
 from zzol_relay.base.database.tables import Tables
 from zzol_relay.base.deployment.sql.announcements import TypeCache
 from zzol_relay.base.errors import ConfigurationError
-from zzol_relay.base.events.entry_ids import entry_order
+from zzol_relay.base.events.entry_ids import entry_order, id_before
 from zzol_relay.base.redis.connections.async_client import AsyncClient
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.keys import key_among
 from zzol_relay.hub.redis.consumer_progress import read_entries, read_progress
-from zzol_relay.hub.redis.history import id_before
 from zzol_relay.hub.rooms.snapshot import RecordedSnapshot
 from zzol_relay.hub.sql.consumer_types import read_declarations
 from zzol_relay.hub.sql.snapshots import Reading, read_at_one_moment

@@ -74,6 +74,12 @@ class Program(Server):
         finally:
             super().kill()
 
+    def _save(self) -> None:
+        """Do nothing: the process stores no data."""
+
+    def _delete_data(self) -> None:
+        """Do nothing: the process stores no data."""
+
 
 def _session_is_running(session_id: int) -> bool:
     for pid in psutil.pids():
@@ -106,12 +112,6 @@ class _Serve(Program):
         with contextlib.suppress(OSError), socket.create_connection((HOST, self.port), 1.0):
             return True
         return False
-
-    def _save(self) -> None:
-        """Do nothing: the process stores no data."""
-
-    def _delete_data(self) -> None:
-        """Do nothing: the process stores no data."""
 
 
 class Deployment(NamedTuple):

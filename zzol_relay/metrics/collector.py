@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC
 from typing import TYPE_CHECKING, Any
@@ -24,7 +24,7 @@ from zzol_relay.base.errors import ConfigurationError, SchemaError
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.reporting.histogram import Histogram
 from zzol_relay.base.telemetry import TelemetryEvent
-from zzol_relay.metrics.families import METRICS, Metric
+from zzol_relay.metrics.families import METRICS
 from zzol_relay.metrics.samples import Labels, Samples
 from zzol_relay.operations.redis.unconsumed import Unconsumed, read_unconsumed
 
@@ -171,13 +171,13 @@ def _unconsumed(relay: Relay) -> dict[str, Unconsumed]:
     return read_unconsumed(process.redis, settings.key_prefix, LayoutStore(process.database).all(), running)
 
 
-def families_of(values: Values, histograms: _Histograms, metrics: Sequence[Metric] = METRICS) -> Iterator[Any]:
-    """Yield a prometheus-client metric family for each of ``metrics``, populated with the given values."""
+def families_of(values: Values, histograms: _Histograms) -> Iterator[Any]:
+    """Yield a prometheus-client metric family for each metric, populated with the given values."""
     from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
     families: dict[str, Any] = {}
     kinds = {"counter": CounterMetricFamily, "gauge": GaugeMetricFamily, "histogram": HistogramMetricFamily}
-    for metric in metrics:
+    for metric in METRICS:
         families[metric.name] = kinds[metric.kind](metric.name, metric.help, labels=metric.labels)
     for (name, labels), value in sorted(values.items()):
         families[name].add_metric(labels, value)

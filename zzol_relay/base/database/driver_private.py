@@ -7,12 +7,13 @@ import functools
 import importlib
 import ssl
 from collections.abc import Mapping
-from contextlib import closing, suppress
+from contextlib import closing
 from typing import Any
 
 import pymysql
 from pymysql.constants import CLIENT, CR
 
+from zzol_relay.base.background.loop_calls import running_loop
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.private_access import is_original, require, unsupported
 
@@ -75,17 +76,10 @@ def asyncmy_tls_context(arguments: Mapping[str, Any]) -> ssl.SSLContext | None:
         return read()
 
     # asyncmy's constructor needs an event loop. Avoid asyncio.run(), which would unset this thread's current loop.
-    if _has_running_loop():
+    if running_loop() is not None:
         return read()
     with closing(asyncio.new_event_loop()) as loop:
         return loop.run_until_complete(read_in_loop())
-
-
-def _has_running_loop() -> bool:
-    with suppress(RuntimeError):
-        asyncio.get_running_loop()
-        return True
-    return False
 
 
 def set_timeouts(connection: Any, seconds: float) -> None:

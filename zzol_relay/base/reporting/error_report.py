@@ -116,7 +116,7 @@ def report_error(error: BaseException, data: object = None, package: str = "", h
     The traceback shows the application's frames: those outside any library, and those in its installed ``package``. If
     there are none, it points to ``handler`` instead. Chained exceptions are appended as space allows.
     """
-    error = _first_member(error)
+    error = first_member(error)
     frames = traceback.extract_tb(error.__traceback__)
     own = _application_frames(frames, package)
     if not own and (code := _code_of(handler)):
@@ -130,7 +130,7 @@ def report_error(error: BaseException, data: object = None, package: str = "", h
     )
 
 
-def _first_member(error: BaseException) -> BaseException:
+def first_member(error: BaseException) -> BaseException:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
@@ -153,7 +153,7 @@ def _causes(error: BaseException) -> Iterator[tuple[str, BaseException]]:
         if earlier is None:
             return
         relation = "Caused by" if earlier is error.__cause__ else "While handling"
-        error = _first_member(earlier)
+        error = first_member(earlier)
         if id(error) in seen:
             return
         seen.add(id(error))

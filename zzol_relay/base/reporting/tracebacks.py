@@ -12,7 +12,7 @@ import traceback
 from collections.abc import Iterator, Sequence
 from types import TracebackType
 
-from zzol_relay.base.reporting.error_report import redacted_message
+from zzol_relay.base.reporting.error_report import first_member, redacted_message
 
 _MAX_ERRORS = 20
 """Maximum number of exceptions shown per traceback. An exception group may contain thousands."""
@@ -75,9 +75,8 @@ def format_without_data(exc_info: Sequence[object]) -> str:
 def summary_without_data(exc_info: Sequence[object]) -> str:
     """Return the exception's type and redacted message on one line. For an exception group, use its first member."""
     error = exc_info[1]
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
     assert isinstance(error, BaseException)
+    error = first_member(error)
     return f"{_name_of(type(error))}: {redacted_message(error, *data_of(exc_info))}"
 
 

@@ -489,7 +489,6 @@ class ClientAuthenticator:
     streams: tuple[str, ...]
     asks_backend: bool = False
     """Whether the backend authenticates clients that have no token. If so, this class never admits them."""
-    default_stream: str | None = None
 
     def __post_init__(self) -> None:
         given: object = self.tokens

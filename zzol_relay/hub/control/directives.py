@@ -22,7 +22,7 @@ from typing import Any
 
 import msgspec
 
-from zzol_relay.base.background.tasks import TaskSet, start_task
+from zzol_relay.base.background.tasks import TaskSet, start_task, wait_for_event
 from zzol_relay.base.background.user_code import raise_if_cancelled
 from zzol_relay.base.errors import BrokerError, BrokerUnavailableError
 from zzol_relay.base.log import get_logger
@@ -648,9 +648,7 @@ class Directives:
                     queue.wake_retry = asyncio.Event()
             if queue.waiting or _count_failing(queues) > self._limits.subscriptions:
                 break
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(backoff):
-                    await queue.wake_retry.wait()
+            await wait_for_event(queue.wake_retry, backoff)
             if queue.waiting or client.closed:
                 break
             backoff = min(2 * backoff, _MAX_BACKOFF_SECONDS)

@@ -6,10 +6,10 @@ import time
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from typing import NamedTuple
 
+from zzol_relay.base.events.entry_ids import id_before
 from zzol_relay.base.redis.connections.async_client import AsyncClient
 from zzol_relay.base.redis.entry import Entry
 from zzol_relay.base.redis.info import group_infos
-from zzol_relay.hub.redis.history import id_before
 
 _MAX_PENDING_ENTRIES = 300
 """Enough for the 100 ignored entries that a consumer may defer, plus handled entries awaiting acknowledgment."""

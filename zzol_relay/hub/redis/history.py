@@ -309,10 +309,6 @@ class _State:
         return "complete" if self.complete_after(after) == after else "trimmed"
 
 
-def id_before(entry_id: str) -> str:
-    return _text(_before(entry_order(entry_id)))
-
-
 def _before(order: _Id) -> _Id:
     """Return the preceding ID: 5-2 for 5-3, and 4-18446744073709551615 for 5-0. For 0-0, return 0-0."""
     ms, number = order

@@ -100,9 +100,9 @@ class AsgiConnection:
             if not receiver.done():
                 await _cancel_and_wait(receiver)
 
-    async def finish(self, code: int = CloseCode.SERVER_ERROR.value, reason: str = "") -> None:
+    async def finish(self) -> None:
         """Flush the queue, close the connection and stop the sender task. This takes a few seconds at most."""
-        self.close(code, reason)
+        self.close(CloseCode.SERVER_ERROR.value, "")
         if not self._ended.done():
             await asyncio.wait((self._sender,), timeout=_CLOSE_TIMEOUT_SECONDS)
         await _cancel_and_wait(self._sender)

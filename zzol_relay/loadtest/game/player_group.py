@@ -18,6 +18,7 @@ from multiprocessing.connection import Connection as Pipe
 from typing import Any, NamedTuple
 
 from zzol_relay.base.batches import batched
+from zzol_relay.base.reporting.error_report import first_member
 from zzol_relay.loadtest.errors import JoinError, PlanError, UnreachableError
 from zzol_relay.loadtest.game.background import BackgroundErrors
 from zzol_relay.loadtest.game.check import Checked, run_check
@@ -228,10 +229,7 @@ class _GameGroup(PlayerGroup[Compare]):
                 for room in self._rooms:
                     tasks.create_task(self._play_in(background, room, end))
         except* ScriptError as errors:
-            error: BaseException = errors
-            while isinstance(error, BaseExceptionGroup):
-                error = error.exceptions[0]
-            self._pipe.send(Broken(str(error)))
+            self._pipe.send(Broken(str(first_member(errors))))
 
     async def _play_in(self, background: asyncio.TaskGroup, room: Room, end: float) -> None:
         plan = self._plan

@@ -55,7 +55,7 @@ def read(name: str, value: object, kind: Any, *, is_seconds: bool = False) -> An
     A number below ``extra["needs_unit_below"]`` needs a unit, unless ``is_seconds`` says that its unit is known.
     """
     try:
-        return _read(name, value, kind, is_seconds=is_seconds)
+        return _read(value, kind, is_seconds=is_seconds)
     except ConfigurationError as error:
         raise ConfigurationError(f"{name}: {error}") from None
 
@@ -157,7 +157,7 @@ def suggestion(name: str, known: Collection[str]) -> str:
     return f"; did you mean {close[0]!r}?" if close else ""
 
 
-def _read(name: str, value: object, kind: Any, *, is_seconds: bool) -> Any:
+def _read(value: object, kind: Any, *, is_seconds: bool) -> Any:
     if get_origin(kind) in (Union, UnionType):
         (kind,) = (each for each in get_args(kind) if each is not NoneType)
         if value is None or value == "" or (value == "null" and _parts(kind)[0] is not str):

@@ -123,12 +123,9 @@ class InstanceStore:
         return _instances(self._db.read("instances", _all(self._db.tables)))
 
 
-def read_instances(connection: Connection, tables: Tables, max_age: float | None = None) -> list[Instance]:
-    """Read heartbeats in the caller's transaction, optionally only those from the last ``max_age`` seconds."""
-    chosen = _all(tables)
-    if max_age is not None:
-        chosen = chosen.where(chosen.selected_columns.beat_age <= max_age)
-    return _instances(connection.execute(chosen))
+def read_instances(connection: Connection, tables: Tables) -> list[Instance]:
+    """Read heartbeats in the caller's transaction."""
+    return _instances(connection.execute(_all(tables)))
 
 
 def _all(tables: Tables) -> Select[Any]:

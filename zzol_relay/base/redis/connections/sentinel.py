@@ -27,12 +27,11 @@ from redis.retry import Retry
 from zzol_relay.base.log import get_logger
 from zzol_relay.base.matched_texts import SENTINEL_REFUSES_LOGIN
 from zzol_relay.base.redis.connections.redis_py_versions import normalize_tls_options, socket_of
-from zzol_relay.base.redis.connections.url import Login, RedisUrl
+from zzol_relay.base.redis.connections.url import Address, Login, RedisUrl
 from zzol_relay.base.redis.untraced_client import UntracedRedis
 
 _log = get_logger("zzol_relay.streams")
 
-_Address = tuple[str, int]
 _POLL_INTERVAL_SECONDS = 0.5
 
 
@@ -49,12 +48,12 @@ class Primary:
             self._logins.append(shared)
         # If one Sentinel hangs, there must be time left to query the others and connect to the primary.
         self._timeout = timeout / (len(url.seeds) + 1)
-        self._address: _Address | None = None
+        self._address: Address | None = None
         self._next_poll_at = 0.0
         self._poll_thread: threading.Thread | None = None
         self._failing = False
 
-    def discover(self) -> _Address:
+    def discover(self) -> Address:
         """Query the Sentinels for the primary's address. Raises ``RedisError`` if none knows a working primary."""
         reasons = []
         for sentinel in self._sentinels:
@@ -71,7 +70,7 @@ class Primary:
             return address
         raise RedisConnectionError(f"no Sentinel knows a primary of {self._service!r} ({'; '.join(reasons)})")
 
-    def has_moved_from(self, address: _Address) -> bool:
+    def has_moved_from(self, address: Address) -> bool:
         """Return whether the primary is no longer at ``address``, according to the last poll.
 
         This never blocks. If another poll is due, it runs on a background thread.
@@ -102,7 +101,7 @@ class Primary:
             )
         self._failing = True
 
-    def _query_sentinel(self, host: str, port: int) -> _Address:
+    def _query_sentinel(self, host: str, port: int) -> Address:
         for login in self._logins:
             with suppress(AuthenticationError):
                 address = self._query_with_login(login, (host, port))
@@ -112,7 +111,7 @@ class Primary:
             f"{SENTINEL_REFUSES_LOGIN}; add ?sentinel_password=... and perhaps &sentinel_username=..."
         )
 
-    def _query_with_login(self, login: Login, sentinel: _Address) -> _Address:
+    def _query_with_login(self, login: Login, sentinel: Address) -> Address:
         limits: dict[str, Any] = {"socket_timeout": self._timeout, "socket_connect_timeout": self._timeout}
         with UntracedRedis.from_url(
             login.url(sentinel), retry=Retry(NoBackoff(), 0), protocol=2, decode_responses=True, **limits

@@ -87,9 +87,3 @@ class Command(Program):
         if self.is_web_server:
             return _answers_request(self.port, self._path, timeout=1.0)
         return self.backend_port is None or answers_as_backend(self.backend_port)
-
-    def _save(self) -> None:
-        """Do nothing: the process stores no data."""
-
-    def _delete_data(self) -> None:
-        """Do nothing: the process stores no data."""
