@@ -300,6 +300,18 @@ def test_an_orm_handler_works_on_sqlite(configure, sqlite_engine, redis_client):
 
 
 @pytest.mark.extended
+def test_a_consumer_ignores_other_types_on_sqlite(configure, sqlite_engine, redis_client):
+    """That reads the announcements' dates on Django's connection, whose driver converts them."""
+    configure({"default": project_settings.database(sqlite_engine.url)}, OUTBOX)
+    calls = []
+    add_entry(redis_client, "A", 1, sequence=1, type="order.viewed")
+    add_entry(redis_client, "A", 2, sequence=2)
+    relay = start(lambda event: calls.append(event.data), types=["order.paid"])
+    wait_until(lambda: group_is_done(redis_client) or relay.facts.of(ConsumerFailed))
+    assert (calls, relay.facts.of(ConsumerFailed)) == ([2], [])
+
+
+@pytest.mark.extended
 def test_mistakes_are_refused_when_the_consumer_is_declared(configure, sqlite_url):
     configure({"default": project_settings.database(sqlite_url)}, OUTBOX)
 

@@ -22,7 +22,7 @@ from sqlalchemy import Connection, case, select, update
 from sqlalchemy.exc import IntegrityError
 
 from zzol_relay.base.database.connections.connection import Database
-from zzol_relay.base.database.dialect import ALL_ROWS, from_now, seconds_since, utc_now
+from zzol_relay.base.database.dialect import ALL_ROWS, from_now, seconds_since, unconverted, utc_now
 from zzol_relay.base.database.tables import Tables
 
 _USUAL_INTERVAL_SECONDS = 5.0
@@ -115,7 +115,8 @@ def read_announcements(
     """Read the declarations of a stream's consumers, optionally only those from the last ``max_age`` seconds."""
     c = tables.lease.c
     age = seconds_since(c.lease_until)
-    chosen = select(c.progress, c.last_run_at, age.label("age")).where(c.name.like(f"{_row_prefix(stream)}%"))
+    chosen = select(c.progress, *unconverted(c.last_run_at), age.label("age"))
+    chosen = chosen.where(c.name.like(f"{_row_prefix(stream)}%"))
     if max_age is not None:
         chosen = chosen.where(age < max_age)
     rows = connection.execute(chosen.limit(ALL_ROWS), execution_options=OWN_SCHEMA)
