@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from sqlalchemy import ColumnElement, Connection, FromClause, Table, case, exists, func, select
+from sqlalchemy import ColumnElement, Connection, FromClause, Table, case, exists, false, func, or_, select
 
 from zzol_relay.base.database.tables import Tables
 
@@ -39,7 +39,8 @@ def is_overtaken_anywhere(
 ) -> ColumnElement[bool]:
     """Build a condition for the outbox rows in ``events`` after which any consumer has applied a later event."""
     c = tables.checkpoint.c
-    # The key starts with the consumer, so the lookup must name the consumers.
-    consumers = set(connection.scalars(select(c.consumer).distinct()))
-    of_channel = (c.consumer.in_(consumers.difference(except_for)), c.channel == events.c.channel)
-    return exists().where(*of_channel, last_applied(tables.checkpoint) > events.c.sequence).correlate(events)
+    consumers = set(connection.scalars(select(c.consumer).distinct())).difference(except_for)
+    is_later = (c.channel == events.c.channel, last_applied(tables.checkpoint) > events.c.sequence)
+    # The key starts with the consumer. With IN, the database would read all of those consumers' checkpoints.
+    lookups = (exists().where(c.consumer == name, *is_later).correlate(events) for name in sorted(consumers))
+    return or_(false(), *lookups)
