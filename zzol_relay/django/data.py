@@ -49,7 +49,7 @@ def without_lazy_text(data: Any) -> Any:
 
 def to_json_values(data: Any) -> Any:
     """Return ``data`` as readers will see it after a JSON round trip. Raises ``InvalidEventError`` if that fails."""
-    if data is None or isinstance(data, JsonText | orjson.Fragment | bytes):
+    if data is None or isinstance(data, JsonText | orjson.Fragment | bytes | bytearray | memoryview):
         return data
     try:
         return json.loads(_encode(data))
