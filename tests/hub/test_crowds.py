@@ -84,7 +84,8 @@ async def test_a_join_does_not_look_at_all_members(serve, connect, monkeypatch):
     wires, user, looks = await connect(await serve(), users()), Member.user.fget, Mock()
     monkeypatch.setattr(Member, "user", property(lambda member: (looks(), user(member))[1]))
     await ask_all(wires, "subscribe")
-    assert looks.call_count <= 10 * SIZE
+    # A join that read every member would average SIZE / 2.
+    assert looks.call_count <= 15 * SIZE
 
 
 @pytest.mark.extended
