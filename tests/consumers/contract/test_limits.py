@@ -96,7 +96,7 @@ def test_due_events_get_their_share_behind_a_backlog(job):
     job.begin()
     time.sleep(GRACE_SECONDS)
     # A retry takes several more round trips, so shorter calls would measure the speed of the machine.
-    job.service.answer(Hang(seconds=0.06))
+    job.service.answer(Hang(seconds=0.2))
     hang.end()
     wait_until(lambda: set(due) <= set(job.service.calls))
     turns = [turn for turn, key in enumerate(job.service.calls) if key in due]
