@@ -59,7 +59,7 @@ else:
     if command == "django":
         from zzol_relay.django.management import running
         running.stop_relays = stop
-        running._run([relay])
+        running.run_until_stopped([relay], lambda: running._start([relay]), lambda: running._stop([relay]))
     else:
         from zzol_relay.cli import main
         Relay.stop = stop

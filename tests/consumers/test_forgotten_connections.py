@@ -74,7 +74,7 @@ def test_while_a_handler_waits_for_an_answer(effects, network, engine, make_engi
     engine.dispose()
     network.forget_connections(engine.url.port)
     # The server still has that transaction, so the channel is held.
-    wait_until(relay._process.consumers.held)
+    wait_until(relay._process.consumers.runners[0].held)
     with engine.connect() as connection:
         connection.execute(text(f"KILL {calls[0]}"))
     effects.wait_for(1)

@@ -142,7 +142,7 @@ def test_no_combination_of_retentions_looks_like_a_fault(
     if stream_retention == 1:
         redis_client.xtrim(KEY, maxlen=0, approximate=False)
     make_relay(engine, streams, **times, **BY_HAND).cleanup()
-    assert bool(statuses(engine)) == (retention > 3600)
+    assert bool(statuses(engine)) == (max(retention, stream_retention) > 3600)
     send(worker, engine, 3)
     settle(worker, engine)
     assert stream(redis_client)[-1] == (3, 3)
