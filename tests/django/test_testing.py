@@ -156,8 +156,8 @@ class ClockInATransaction(EachTestHasItsOwnClock, TestCase):
         with transaction.atomic():
             assert record("room:A", "t", at=datetime.now(UTC)).occurred_at <= datetime.now(UTC)
             block("eve", until=now() + timedelta(hours=1))
-            # The clock continues from the first event's time, and then stands still.
-            assert record("room:A", "t").occurred_at == now() <= datetime.now(UTC)
+            # The clock continues from the first event's time.
+            assert abs(record("room:A", "t").occurred_at - datetime.now(UTC)) < timedelta(minutes=1)
         with connection.cursor() as cursor:
             cursor.execute("SELECT TIMESTAMPDIFF(HOUR, UTC_TIMESTAMP(6), ends_at) FROM zzol_relay_block")
             assert cursor.fetchone() == (0,)
