@@ -253,7 +253,8 @@ def test_a_trim_after_a_loss_fetches_nothing_from_before_the_start(shop, effects
     here = shop()
     here.record("A", [0])
     here.work()
-    here.consume(declare={"start": "end"})
+    # If no entry follows, an idle reader notices the trim at its next takeover.
+    here.consume(declare={"start": "end"}, consumer_idle=1)
     wait_until_reading(here.redis)
     here.redis.flushall()
     wait_until_reading(here.redis)
