@@ -38,7 +38,6 @@ __all__ = [
     "consumer",
 ]
 
-STREAM = Stream(name="room", groups=True, retention=30.0)
 APPLICATIONS = 2
 THREADS = 4
 """Threads per application."""
@@ -47,6 +46,8 @@ ROOMS = 200
 DATA_BYTES = 80
 RETENTION = 4.0
 """Seconds for which the outbox and the inbox keep a row."""
+STREAM = Stream(name="room", groups=True, retention=0)
+"""With any other retention, the outbox would keep the stream's rows for over a minute."""
 CLEANUP_EVERY = 1.0
 
 _SHORT_RETENTION_SETTINGS: dict[str, Any] = {
