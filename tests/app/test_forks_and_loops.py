@@ -267,6 +267,7 @@ ERRORS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("create", "place"),
     [pytest.param(*pair, marks=() if pair in CORE else pytest.mark.extended) for pair in PAIRS],
@@ -283,6 +284,7 @@ def test_an_object_works_or_fails_clearly(create, place, relay, caplog):
         assert "already runs on another event loop" in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["hub", "projection"])
 def test_starting_what_ran_at_the_fork_logs_an_error(kind, relay, caplog):
     if kind == "hub":
@@ -301,6 +303,7 @@ def test_starting_what_ran_at_the_fork_logs_an_error(kind, relay, caplog):
     assert "was running when the process forked" in asyncio.run(main())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("starts_another", [False, True])
 def test_a_daemon_keeps_reading_on_the_loop_that_it_inherited(relay, starts_another):
     def start_and_detach():

@@ -37,6 +37,7 @@ def task(sqlite_engine, make_relay):
     return relay
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("without_success", "give_up_error", "error", "words"),
     [

@@ -54,6 +54,7 @@ def test_a_missing_relay_is_explained_in_json(start):
     assert "shop has no 'relay'" in json.loads(child.lines[-1])["message"]
 
 
+@pytest.mark.extended
 def test_wrong_settings_of_the_application_are_named_but_not_shown(start):
     child = start(
         "import pydantic\nclass Settings(pydantic.BaseModel):\n    port: int\nSettings(key='hunter' + str(2))"

@@ -562,6 +562,7 @@ async def test_a_timeout_of_another_task_in_the_group_uses_an_attempt(driver, sh
     assert len(shop.dead_letters()) == 1
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("driver", ["asyncmy", "aiomysql"])
 @pytest.mark.parametrize("moment", ["during the next handler", "before the commit"])
@@ -739,6 +740,7 @@ def renumber_kept(session, kept):
     kept[0].number += 10
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("how", ["raises", "fails to flush", "alone"])
 @pytest.mark.parametrize("change", [add_ten, add_ten_in_bulk, insert_kept, delete_kept, renumber_kept])
@@ -826,6 +828,7 @@ async def test_a_canceled_statement_that_keeps_its_locks_still_ends_in_a_dead_le
     assert "ZeroDivisionError" in error
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("driver", ["asyncmy"])
 @pytest.mark.parametrize("reaction", ["raises", "wraps", "ignores", "goes on", "in a group"])

@@ -10,6 +10,7 @@ from tests.support.waiting import wait_until
 pytestmark = [ON_ONE_DATABASE, pytest.mark.usefixtures("effects")]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("code", "is_full"), [(1114, True), (1021, True), (1317, False)])
 def test_the_error_code_decides_the_advice(code, is_full, engine, start_consumer, redis_client):
     # The message must not matter: it can be translated, or quote a player's value.

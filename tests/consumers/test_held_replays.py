@@ -185,6 +185,7 @@ def test_overtaken_letters_block_no_live_event(start_consumer, effects, redis_cl
     assert effects.of("A") == [4, 5]
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("selection", [["--all", "--consumers", "--error", "even"], ["2", "4"]], ids=["filter", "ids"])
 def test_the_command_offers_the_older_letters(selection, start_consumer, engine, redis_client, redis_server):

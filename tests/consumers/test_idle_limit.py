@@ -43,6 +43,7 @@ def test_the_limit_holds_only_for_handlers(given, expected, engine, make_engine,
     assert (seen, column(single, LIMIT)) == ([expected, expected], before)
 
 
+@pytest.mark.extended
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("name", ["wait", "idle_transaction", "idle_write_transaction", "idle_readonly_transaction"])
 def test_the_timeout_that_the_application_last_set_is_lowered_and_restored(
@@ -152,6 +153,7 @@ def test_without_pings_the_locks_are_released_and_no_attempt_is_used(
     assert (len(connections), inbox(engine), effects.count()) == (2, {"applied": 1}, 1)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @ON_ONE_DATABASE
 @pytest.mark.usefixtures("short_limit")
@@ -236,6 +238,7 @@ def test_a_handler_waits_for_a_ping_that_is_on_its_way(work, engine, start_consu
     assert (results, inbox(engine)) == ([600], {"applied": 1})
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @ON_ONE_DATABASE
 @pytest.mark.parametrize("driver", ["asyncmy", "aiomysql"])

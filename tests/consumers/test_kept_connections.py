@@ -149,6 +149,7 @@ def select_with_driver(session, name):
         await_(selected)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "select",
     [

@@ -53,6 +53,7 @@ def test_waiting_events_hold_up_no_others(has_keys, start_consumer, engine, effe
     effects.wait_for(90)
 
 
+@pytest.mark.extended
 def test_after_a_restart_postponed_events_are_due_behind_new_ones(start_consumer, engine, effects, redis_client):
     partner = Partner(RetryLater("down", after=3600))
     first = start_consumer(partner)

@@ -93,6 +93,7 @@ def test_unread_events_are_handled_in_order_as_live_events(here, effects, keep):
     assert not findings(relay)
 
 
+@pytest.mark.extended
 def test_fetched_events_that_the_consumer_ignores_share_their_transactions(here, monkeypatch):
     for channel in range(20):
         here.record(f"C{channel}", [1])
@@ -178,6 +179,7 @@ def set_rows(here, numbers, values):
     execute(here.engine, f"UPDATE zzol_outbox_event SET {values} WHERE payload IN ({', '.join(map(repr, numbers))})")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("lose", [trim, lambda here: here.redis.flushall()], ids=["trimmed", "lost"])
 def test_predecessors_that_the_scan_misses_keep_their_place(here, effects, lose):
     here.record("A", [1, 2, 3, 4, 5])
@@ -190,6 +192,7 @@ def test_predecessors_that_the_scan_misses_keep_their_place(here, effects, lose)
     assert effects.of("A") == [0, 1, 2, 3, 4, 5]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("channel", ["A", None])
 def test_a_last_event_that_is_being_marked_during_the_search_is_fetched(here, effects, monkeypatch, channel):
     def mark():
@@ -204,6 +207,7 @@ def test_a_last_event_that_is_being_marked_during_the_search_is_fetched(here, ef
     effects.wait_for(3)
 
 
+@pytest.mark.extended
 def test_a_last_event_is_fetched_after_the_database_clock_was_set_back(here, effects):
     here.record("A", [1, 2])
     trim(here)
@@ -212,6 +216,7 @@ def test_a_last_event_is_fetched_after_the_database_clock_was_set_back(here, eff
     effects.wait_for(3)
 
 
+@pytest.mark.extended
 def test_a_row_that_nobody_is_sending_does_not_delay_the_search_after_a_loss(here, effects):
     here.record("A", [1, 2])
     here.work()
@@ -265,6 +270,7 @@ def test_a_trim_after_a_loss_fetches_nothing_from_before_the_start(shop, effects
     assert not effects.all()
 
 
+@pytest.mark.extended
 def test_a_restart_keeps_a_fetched_events_backoff_and_attempts(here, effects, facts):
     calls = []
 
@@ -337,6 +343,7 @@ def test_a_webhook_gets_them(shop):
         assert backend.of("orders:A") == [1, 2, 3, 4]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["billing", "audit"], ids=["recreated", "new"])
 def test_a_new_group_fetches_no_history(here, effects, name):
     here.record("A", [1, 2])
@@ -505,6 +512,7 @@ def test_a_direct_event_that_was_deleted_from_the_middle_is_reported_once(here, 
     assert [finding.problem[:7] for finding in findings(second)] == ["1 event"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_acknowledged", [True, False])
 def test_handled_entries_cause_no_alarm(here, effects, is_acknowledged):
     if not is_acknowledged:

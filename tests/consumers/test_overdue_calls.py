@@ -33,6 +33,8 @@ def errors(engine):
     return column(engine, "SELECT last_error FROM zzol_inbox_dead_letter WHERE status = 'DEAD_LETTER'")
 
 
+@pytest.mark.extended
+@pytest.mark.regular
 def test_the_last_attempt_is_not_repeated(stop_when_stuck, start_task, service, engine, redis_client):
     add_numbers(redis_client, "A", [1, 2])
     stop_when_stuck(max_attempts=1)

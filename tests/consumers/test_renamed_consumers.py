@@ -104,6 +104,8 @@ def test_a_new_name_stays_refused_when_it_learns_the_real_number_of_shards(here,
     assert_stays_refused(here, refusals)
 
 
+@pytest.mark.extended
+@pytest.mark.regular
 def test_the_new_name_takes_over_in_a_pause_once_the_old_one_has_caught_up(here, effects, refusals):
     here.old.stop()
     here.record("A", [2])

@@ -357,6 +357,8 @@ def test_the_conflicts_of_different_events_do_not_add_up(start_task, service, en
     assert inbox(engine) == {"applied": 7}
 
 
+@pytest.mark.extended
+@pytest.mark.regular
 @pytest.mark.parametrize("on_success", [None, book])
 @pytest.mark.parametrize("ending", ["returns", "returns after the rewind", "gives up after the rewind"])
 def test_a_running_call_does_not_bury_a_refund_that_a_failover_has_lost(

@@ -231,6 +231,7 @@ def test_the_page_of_an_event_says_when_it_has_stopped_counting(behind, shown, p
     assert f"<strong>{shown} later events</strong>" in admin.get(f"/events/{first.event_id}").text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("on_replay", ["decline", "apply"])
 def test_the_confirmation_offers_to_apply_overtaken_events(on_replay, start_consumer, engine, effects, visit):
     def handle(session: Any, event: Any) -> None:

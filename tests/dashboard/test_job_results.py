@@ -29,6 +29,7 @@ def totals(page: str) -> dict[str, int]:
     return {name: int(number.replace(",", "")) for name, number in found}
 
 
+@pytest.mark.extended
 def test_failures_beyond_the_first_page_are_counted_and_listed(
     producer, engine, make_relay, redis_client, admin, visit, monkeypatch
 ):

@@ -75,6 +75,7 @@ FAILURE_LISTS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("path", FAILURE_LISTS)
 def test_failed_events_in_both_orders(producer, engine, admin, path):
     FAILURE_LISTS[path](producer, engine)

@@ -256,6 +256,7 @@ def test_guards_on_several_event_loops_share_no_connection_and_leave_none(own_re
     wait_until(lambda: connections() == before)
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("closes", [True, False])
 def test_guards_do_not_keep_event_loops_that_were_never_shut_down(redis_server, closes):

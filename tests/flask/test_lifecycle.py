@@ -73,6 +73,7 @@ print(received.get(timeout=20))
 """
 
 
+@pytest.mark.extended
 def test_an_interrupted_request_does_not_abort_the_start(run_child, child_env):
     run_child(APPLICATION + INTERRUPTED, **child_env).wait_for_line("state started")
 

@@ -1,5 +1,7 @@
 """A forked child reports only its own metrics."""
 
+import pytest
+
 SCRIPT = """
     import os, signal
     from prometheus_client import CollectorRegistry
@@ -22,6 +24,7 @@ SCRIPT = """
 """
 
 
+@pytest.mark.extended
 def test_a_child_starts_with_empty_callback_durations(run_child):
     child = run_child(SCRIPT + """
     hub = relay.hub("room", tokens=None, anonymous=True, render=lambda entry: entry.data)

@@ -40,6 +40,7 @@ def pay(session, event):
         raise KeyError("a private message")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["documented grants", "sqlite"])
 def test_an_incident_survives_replays_discards_and_restarts(kind, engine, sqlite_engine, make_relay, make_engine):
     own = sqlite_engine if kind == "sqlite" else make_engine(create_user(engine, "app", without="alembic_version"))

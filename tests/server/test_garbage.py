@@ -15,6 +15,7 @@ class Knot:
         self.itself = self
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not gc.get_threshold()[2], reason="this Python collects in increments")
 async def test_only_memory_that_no_client_explains_starts_a_full_collection(monkeypatch, request):
     request.addfinalizer(functools.partial(gc.set_threshold, *gc.get_threshold()))

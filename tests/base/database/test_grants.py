@@ -413,6 +413,7 @@ def test_the_dashboard_command_prints_the_grants_that_it_lacks(url_of, engine, m
     assert refusal_for_grants(process_of(make_relay(make_engine(url), start=False)).database, "operator") == ""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", ["allowed omissions", "read-only server", "another role", "web request", "revoked"])
 def test_what_does_not_keep_a_relay_from_running(case, url_of, engine, make_relay, make_engine, request, caplog):
     without = {"allowed omissions": ("alembic", "zzol_inbox_", "relay_audit"), "web request": "relay_block"}

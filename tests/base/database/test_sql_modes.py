@@ -73,6 +73,7 @@ async def test_events_and_timers_are_stored_unchanged(engine, theirs, make_relay
         assert [json.loads(each) for each in column(engine, f"SELECT payload FROM {rows}")] == [DATA] * len(ids)
 
 
+@pytest.mark.extended
 @ON_EVERY_DRIVER
 @IN_BOTH_MODES
 @pytest.mark.usefixtures("relay_tables")
