@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.support.http_clients import running_app, status_of
+from tests.support.http_clients import UVICORN_PASSES_TRAILERS, running_app, status_of
 
 CHUNKED = b"Transfer-Encoding: chunked\r\n\r\n0\r\n"
 
@@ -12,8 +12,8 @@ CHUNKED = b"Transfer-Encoding: chunked\r\n\r\n0\r\n"
 @pytest.mark.parametrize(
     ("fields", "status"),
     [
-        (CHUNKED + b"Authorization: Bearer x\r\n", 411),
-        (CHUNKED + b"X-Forwarded-For: 192.0.2.1\r\n", 411),
+        (CHUNKED + b"Authorization: Bearer x\r\n", 411 if UVICORN_PASSES_TRAILERS else 200),
+        (CHUNKED + b"X-Forwarded-For: 192.0.2.1\r\n", 411 if UVICORN_PASSES_TRAILERS else 200),
         (CHUNKED + b"X-Checksum: 1\r\n", 200),
         (b"Host: y\r\n", 400),
         (b"X-Long: %b\r\n" % (b"x" * 70_000), 400),

@@ -51,7 +51,7 @@ async def test_a_websockets_without_the_hook_of_a_guard_is_refused(serve, monkey
 
 @pytest.mark.extended
 async def test_an_unknown_uvicorn_keeps_its_sockets(serve, redis_client, monkeypatch, caplog):  # noqa: F811
-    monkeypatch.setattr(uvicorn, "__version__", "0.999.0")
+    monkeypatch.setattr(uvicorn, "__version__", "99.0.0")
     async with http_session() as http:
         served = await serve("listener", settings={"http_transports": True})
         peer = await http_peer(http, served, "A")
@@ -59,7 +59,7 @@ async def test_an_unknown_uvicorn_keeps_its_sockets(serve, redis_client, monkeyp
         await peer.has(1)
         (client,) = served.hub.clients
         assert not isinstance(client.connection.response, SocketResponse)
-    assert untested(caplog) == {"uvicorn 0.999.0"}
+    assert untested(caplog) == {"uvicorn 99.0.0"}
 
 
 async def test_a_uvicorn_without_the_hook_of_a_guard_is_refused(monkeypatch):

@@ -14,6 +14,9 @@ import uvicorn
 from tests.support.hub import TOKENS, Peer, Served
 from tests.support.waiting import until
 
+UVICORN_PASSES_TRAILERS = uvicorn.__version__.startswith("0.")
+"""Whether uvicorn adds the trailers of a chunked request to its headers."""
+
 
 @asynccontextmanager
 async def http_session() -> AsyncIterator[aiohttp.ClientSession]:

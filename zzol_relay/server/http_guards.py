@@ -37,7 +37,7 @@ from zzol_relay.server.websocket_server import SOCKET_PATH
 UVICORN = Library(
     name="uvicorn",
     version=lambda: uvicorn.__version__,
-    newest=(0, 59),
+    newest=(1, 0),
     without_shortcuts="the HTTP transports use more CPU, do not pace new connections, and detect dead clients later",
 )
 _HOOKS = (

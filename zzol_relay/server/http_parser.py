@@ -29,7 +29,7 @@ class FastHttp(HttpToolsProtocol):
       otherwise drop the request body.
     - A bare line feed may end a header line, as in handwritten requests, but not a chunk size line.
     - The Host header is optional, which also helps handwritten requests. uvicorn requires it from 0.59 on.
-    - The trailers of a chunked request are dropped. uvicorn would otherwise add them to the headers.
+    - The trailers of a chunked request are dropped. Before 1.0, uvicorn would add them to the headers.
     """
 
     def __init__(self, **options: Any) -> None:

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.support.http_clients import connect_command, status_of
+from tests.support.http_clients import UVICORN_PASSES_TRAILERS, connect_command, status_of
 from tests.support.site import Site
 from tests.support.waiting import until
 from zzol_relay.hub import Backend, Grant
@@ -56,6 +56,7 @@ async def test_serve_drops_them_and_keeps_all_headers(serve_http, site):
 
 
 @pytest.mark.extended
+@pytest.mark.skipif(not UVICORN_PASSES_TRAILERS, reason="this uvicorn drops trailers")
 async def test_under_another_server_a_field_that_may_be_one_is_refused_if_it_matters(serve_http, site):
     server = await serve_http("asgi", **site.options)
     for route in ROUTES:
