@@ -1,3 +1,3 @@
 """The package version, also read by the build. Unlike installed metadata, it stays current when a checkout changes."""
 
-__version__ = "2.2.0.dev0"
+__version__ = "2.2.0"
