@@ -17,7 +17,7 @@ SURFACE = LISTS / "surface.txt"
 COMMITS = (
     "05d6208", "067412f", "7b787d6", "9e4b595", "055610e", "5e3f4b7", "662eb40", "af836d1", "d95effb", "67d8c99",
     "de7ad2b", "6119e17", "3b558b3", "b073249", "1f2fa76", "91bc9ff", "c5905d4", "31f0c7e", "7d525ab", "27e69f4",
-    "08a6fef",
+    "08a6fef", "394184e",
 )  # fmt: skip
 """The releases after 0.1, oldest first. Release 0.1 and ``676a3a6`` have tests of their own."""
 RELEASE_1_11 = "7d525ab"
