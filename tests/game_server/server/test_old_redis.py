@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from game_server import result_checks, server
 from game_server.demo.bots import RefusedError
+from game_server.rules.outages import is_overdue
 from game_server.rules.settings import Rules
 from game_server.streams import room_event
 from tests.support.game import SHORT, play_to_the_end, playing, serving, settled
@@ -114,6 +115,8 @@ async def test_a_game_stands_still_across_servers_until_it_gets_new_cards(machin
         await machine.stop()
         await machine.start(bots=[ann, bob])
         await until(lambda: any(received.message.get("code") == "unavailable" for received in ann.log[-1:]))
+        # A shorter gap wouldn't count as an outage, so the game would go on without a countdown.
+        await until(lambda: is_overdue(waiting, machine.server.rooms.now(ann.code)))
         assert replace(await machine.server.rooms.load(ann.code), last=waiting.last) == waiting
         show_results(sqlite_engine)
         resumed = await ann.until(lambda room: room["rewound"] and room["resumes"])
